@@ -1,7 +1,7 @@
 """Saves the modules that a Trainer holds besides its model, and all other parameters that it optimizes.
 
 Most held modules, such as a teacher or a reward model, never change and may be much larger than the trained model. A
-tensor is therefore saved only after its checksum has changed.
+tensor is therefore saved only after its checksum has changed, or if it belongs to a copy of the trained model.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class HeldModules:
         self._declared = declared
         self._warn = warn
         self._reported: set[str] = set()
-        self._unchanged = {path: _checksums(tensors) for path, tensors in self._tensors().items()}
-        """The checksum of each tensor that still has its initial values, by module and name."""
+        self._unchanged = {path: self._reproducible(tensors) for path, tensors in self._tensors().items()}
+        """The checksum of each tensor that has the values that a restart recreates, by module and name."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors that have changed, and a digest of the remaining parameters."""
@@ -74,6 +74,28 @@ class HeldModules:
         for path, tensors in self._tensors().items():
             yield from ((f"{path}.{name}", tensor) for name, tensor in tensors.items() if is_dtensor(tensor))
 
+    def _reproducible(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+        """Return the checksums of a module's initial tensors, except for those that copy the trained weights.
+
+        A restarted script may copy other weights, for example in a hook that runs again at the start of the epoch.
+        """
+        initial = _checksums(tensors)
+        weights = {initial[name] for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
+        if not weights:
+            return initial
+        models = [item for item in self._declared.values() if isinstance(item, nn.Module)]
+        for model in models:
+            _reshard(model)
+        parameters = [one for model in models for one in model.parameters() if has_plain_data(_shard(one))]
+        trained = set(checksums([_shard(one) for one in parameters if one.requires_grad]))
+        frozen = set(checksums([_shard(one) for one in parameters if not one.requires_grad]))
+        is_copy = weights <= trained | frozen
+        if not is_copy:
+            return initial
+        constant = frozen - trained
+        # An expanded buffer cannot be written, neither by the script nor by a restore.
+        return {name: value for name, value in initial.items() if value in constant or 0 in tensors[name].stride()}
+
     def _read_module(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
         initial = self._unchanged[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
@@ -95,7 +117,9 @@ class HeldModules:
                 _overwrite(tensors[name], values)
             else:
                 self._warn_once(path, f"has no tensor {name} yet; pass the module to State")
-        layout, digest = _digests(tensors, unchanged)
+        # The hooks that a resume repeats may have changed the tensors since this object was created.
+        current = _checksums({name: tensor for name, tensor in tensors.items() if name in unchanged})
+        layout, digest = _digests(tensors, current)
         saved_layout, saved_digest = saved["digests"]
         if layout == saved_layout and digest != saved_digest:
             self._warn_once(
@@ -193,7 +217,8 @@ def _overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:
     target = _shard(tensor)
     source = local(saved)
     if (target.shape, target.dtype) == (source.shape, source.dtype):
-        target.copy_(source)
+        with torch.inference_mode(target.is_inference()):
+            target.copy_(source)
     elif isinstance(tensor, nn.Parameter) and target.shape != source.shape:
         raise ValueError(f"a parameter has the shape {list(target.shape)} instead of {list(source.shape)}")
     else:

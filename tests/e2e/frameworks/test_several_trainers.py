@@ -18,3 +18,13 @@ def test_each_training_returns_its_original_results_after_restarts(sandbox: Sand
     assert len(list(sandbox.directory.glob("killed-*"))) == len(KILLS.split())
     expected = run(sandbox, torchrun(1), "several_trainers", "")
     assert result_line(actual.out) == result_line(expected.out), actual.shown
+
+
+def test_stages_that_load_their_own_checkpoints_resume_exactly(sandbox: Sandbox) -> None:
+    script = "own_checkpoint_stages"
+    kills = "fit-3 fit-11 fit-14 train-4 train-12"
+    actual = run(sandbox, reknit_run(1, "--max-restarts=20"), script, "", KILL_AT=kills, OUTPUT="actual", **PRELOADED)
+    assert "reknit: warning" not in actual.shown, actual.shown
+    assert len(list(sandbox.directory.glob("killed-*"))) == len(kills.split())
+    expected = run(sandbox, torchrun(1), script, "", OUTPUT="expected")
+    assert result_line(actual.out) == result_line(expected.out), actual.shown

@@ -84,6 +84,15 @@ def test_only_the_last_and_the_newest_checkpoint_are_the_latest(package: Any, tm
     assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == ["own/new.ckpt", "own/last.ckpt"]
 
 
+def test_checkpoint_of_a_slurm_requeue_is_the_latest(package: Any, tmp_path: Path) -> None:
+    names = ["hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt"]
+    for time, name in enumerate(names):
+        (tmp_path / name).touch()
+        os.utime(name, (time, time))
+    files = CheckpointFiles(package.Trainer(accelerator="cpu", enable_checkpointing=False))
+    assert list(filter(files.is_latest, names)) == ["hpc_ckpt_2.ckpt"]
+
+
 def test_packed_batch_keeps_the_types_of_its_containers() -> None:
     batch = collections.UserDict(examples=[Example(Pair(1, (2, "text")))])
     restored = batches.unpack(batches.pack(batch))

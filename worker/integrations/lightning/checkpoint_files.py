@@ -15,6 +15,9 @@ from fsspec.implementations.local import LocalFileSystem
 from . import _compat
 from .wrapping import wrapped
 
+_REQUEUE_PREFIX = "hpc_ckpt_"
+"""Under Slurm, Lightning writes such a file before a requeue, and selects it even if the script passes no path."""
+
 
 class CheckpointFiles:
     """Tracks which checkpoint files exist at the current step.
@@ -70,6 +73,8 @@ class CheckpointFiles:
         filesystem, local = url_to_fs(path)
         callbacks = self._callbacks()
         directories = {_normalized(one.dirpath) for one in callbacks} | {posixpath.dirname(one) for one in self._paths}
+        if Path(local).name.startswith(_REQUEUE_PREFIX):
+            directories.add(_normalized(self._trainer.default_root_dir))
         directory = posixpath.dirname(local)
         if os.path.realpath(directory) not in map(os.path.realpath, directories) or not filesystem.exists(local):
             return False

@@ -233,6 +233,12 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def _continue_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
         """Return the arguments with which the Trainer continues at the saved position."""
         trainer, position = self._trainer, self._progress.position
+        if epoch.epoch > position.epoch:  # The Trainer's loop would end too early.
+            raise UsageError(
+                f"the Trainer has loaded {epoch.resume_from_checkpoint}, which is ahead of reknit's saved state; no "
+                "state was lost",
+                hint=f"pass {_RESUME_ARGUMENT} to trainer.train(), instead of selecting it inside a subclass",
+            )
         self._epoch_offset = position.epoch - epoch.epoch
         steps = trainer.state.global_step - position.first_step
         return epoch._replace(

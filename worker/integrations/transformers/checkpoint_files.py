@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -23,5 +24,6 @@ def is_latest(path: Path, output_dir: Path) -> bool:
 
 def remove_temporary_files(output_dir: Path) -> None:
     """Remove the files that safetensors was writing when a rank was killed, which a repeated save would leave."""
-    for path in output_dir.glob("checkpoint-*/.tmp??????"):
-        path.unlink(missing_ok=True)
+    with suppress(OSError):  # A resume from memory must not depend on this storage.
+        for path in output_dir.glob("checkpoint-*/.tmp??????"):
+            path.unlink(missing_ok=True)

@@ -45,6 +45,33 @@ def test_other_initial_weights_are_reported() -> None:
     assert warning.startswith("trainer.teachers.large.1 has other initial weights")
 
 
+def start_with_target(seed: int) -> tuple[nn.Module, nn.Module, HeldModules]:
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    target = copy.deepcopy(model).requires_grad_(False)
+    target.register_buffer("positions", torch.arange(2).expand(3, 2), persistent=False)
+    return model, target, HeldModules({"trainer": SimpleNamespace(target=target)}, {"model": model}, pytest.fail)
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_copy_of_the_model_is_restored_when_a_repeated_hook_has_overwritten_it(seed: int) -> None:
+    """A hook that updates a target network at the start of each epoch changes nothing in the first epoch."""
+    trained, expected, held = start_with_target(0)
+    trained(torch.randn(4, 2))[0].sum().backward()
+    torch.optim.SGD(trained.parameters(), 1.0).step()
+    _, target, restarted = start_with_target(seed)
+    target.load_state_dict(trained.state_dict())
+    restarted.load_state_dict(held.state_dict())
+    torch.testing.assert_close(target.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+def test_unsaved_weights_that_change_before_the_restore_are_reported() -> None:
+    trainer, held, warnings = start()
+    trainer.teacher[0].bias.data.add_(1)
+    held.load_state_dict(start()[1].state_dict())
+    assert len(warnings) == 1
+
+
 def test_module_that_is_created_during_training_is_reported_once() -> None:
     trainer, held, warnings = start()
     trainer.average = copy.deepcopy(trainer.model)
