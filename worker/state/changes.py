@@ -14,6 +14,7 @@ from reknit.worker.process import script_snapshot
 from . import hyperparameters
 from .hyperparameters import Hyperparameters
 from .items import Items
+from .verification.verdict import Condition
 
 _LISTED_FILES = 5
 
@@ -30,9 +31,10 @@ def _decode(record: bytes) -> _Record:
 class ScriptChanges:
     """Compares the source files and the declared hyperparameters with those of a saved state. Only rank 0 does so."""
 
-    def __init__(self, rank: int, report: Callable[[str], None]) -> None:
+    def __init__(self, rank: int, report: Callable[[str], None], note_change: Callable[[Condition], None]) -> None:
         self._is_enabled = rank == 0
         self._report = report
+        self._note_change = note_change
         texts = script_snapshot.read_loaded_sources() if self._is_enabled else {}
         self._sources = {os.fsencode(path): digest for path, digest in script_snapshot.digests(texts).items()}
         # For each restored optimizer, the saved values and the ones that the script has declared.
@@ -42,20 +44,17 @@ class ScriptChanges:
         """Return the value to save for a later comparison."""
         return msgpack_codec.encode(_Record(self._sources, items.hyperparameters)) if self._is_enabled else None
 
-    def compare_sources(self, record: bytes | None) -> bool:
-        """Report the edited files, and return whether there are any.
-
-        This precedes the restore, because an edit may be the reason that it fails.
-        """
+    def compare_sources(self, record: bytes | None) -> None:
+        """Report the edited files. This precedes the restore, because an edit may be the reason that it fails."""
         if record is None:
-            return False
+            return
         saved = _decode(record).sources
         if edited := [os.fsdecode(path) for path, digest in self._sources.items() if saved.get(path, digest) != digest]:
             self._report(
                 f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since the state was saved; "
                 "training continues with the new code"
             )
-        return bool(edited)
+            self._note_change(Condition.CODE)
 
     def optimizers_restored(self, items: Items, record: bytes | None) -> None:
         """Record that the saved hyperparameters have replaced those of the script."""
@@ -77,3 +76,4 @@ class ScriptChanges:
                 self._report(change.describe(name, current))
                 if current == change.now:
                     saved[change.option] = declared[change.option]
+                    self._note_change(Condition.HYPERPARAMETERS)

@@ -70,7 +70,7 @@ class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
 
     It is used only under ``reknit run``. Its public methods are collective, except for :meth:`set_looping`,
-    :meth:`report_difference`, :meth:`note_code_changed` and :meth:`note_data_order_checked`.
+    :meth:`report_difference`, :meth:`note_change` and :meth:`note_data_order_checked`.
 
     Args:
         agent: The socket to the agent.
@@ -255,13 +255,9 @@ class Coordinator:
         """
         self._check.report_difference(reason)
 
-    def accept_dataset_change(self) -> None:
-        """Record for the verdict that the repeated steps use another dataset, and are therefore expected to differ."""
-        self._check.accepted_changes.add(Condition.DATASET)
-
-    def note_code_changed(self) -> None:
-        """Record for the verdict that the user has edited the code since the state was saved."""
-        self._check.has_code_changed = True
+    def note_change(self, condition: Condition) -> None:
+        """Record for the verdict that the user has changed a condition, so that the repeated steps may differ."""
+        self._check.accepted_changes.add(condition)
 
     def note_data_order_checked(self) -> None:
         """Record for the verdict that this rank has skipped the same samples that it had consumed before."""

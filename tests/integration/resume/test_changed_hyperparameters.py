@@ -11,6 +11,7 @@ from torch.optim import lr_scheduler
 
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.items import Items
+from reknit.worker.state.verification.verdict import Condition
 
 SCHEDULES: dict[str, Callable[[Any], Callable[[], object]]] = {
     "constant": lambda _: lambda: None,
@@ -28,7 +29,8 @@ class Run:
         self.schedule = SCHEDULES[schedule](self.optimizer)
         self.items = Items({"optimizer": self.optimizer})
         self.messages: list[str] = []
-        self.changes = ScriptChanges(0, self.messages.append)
+        self.conditions: set[Condition] = set()
+        self.changes = ScriptChanges(0, self.messages.append, self.conditions.add)
 
     def resume(self, earlier: Run) -> Run:
         self.optimizer.load_state_dict(earlier.optimizer.state_dict())
@@ -74,6 +76,7 @@ def test_warning_repeats_until_the_script_applies_the_value() -> None:
     third.optimizer.param_groups[0]["lr"] = 0.02
     [message] = third.train().messages
     assert "warning" not in message
+    assert (second.conditions, third.conditions) == (set(), {Condition.HYPERPARAMETERS})
     assert not Run(lr=0.02).resume(third).train().messages
 
 

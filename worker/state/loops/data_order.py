@@ -12,6 +12,7 @@ from reknit.runtime.errors import StateError
 from reknit.runtime.torch_features import LOADER_ITERATOR
 from reknit.worker.state import random_state
 from reknit.worker.state.verification.step_digests import of_value
+from reknit.worker.state.verification.verdict import Condition
 
 from . import accelerate_loaders, pipeline_state, skipping
 from .order_digest import OrderDigest, Outcome, SavedOrder
@@ -183,7 +184,7 @@ class DataOrder:
                 "example by replacing a damaged sample instead of deleting it",
             )
         group.report(f"warning: {problem}, so {consequence}")
-        coordinator.accept_dataset_change()
+        coordinator.note_change(Condition.DATASET)
         self.has_other_dataset = True
 
     @contextmanager

@@ -127,7 +127,7 @@ class Loops:
         self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
         self.report = coordinator.group.report
-        self._changes = ScriptChanges(coordinator.group.rank, self.report)
+        self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
 
     def has_saved_state(self) -> bool:
         """Return whether the next training has a snapshot or a checkpoint. This is collective."""
@@ -170,8 +170,8 @@ class Loops:
             items.check_saved(description.items)
             self._target = msgpack_codec.decode(description.position, Position)
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
-            if not self.is_skipped and self._changes.compare_sources(self._values.get("script")):
-                self._coordinator.note_code_changed()
+            if not self.is_skipped:
+                self._changes.compare_sources(self._values.get("script"))
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)

@@ -19,7 +19,7 @@ from .verdict import Condition
 def of_command(job: str) -> dict[str, str]:
     """Return a digest of the script's name and arguments, which may contain secrets."""
     command = [Path(script).name for script in sys.argv[:1]] + sys.argv[1:]
-    return {Condition.ARGUMENTS.value: hash_command(json.dumps(command).encode(), job.encode())}
+    return {Condition.ARGUMENTS.value: hash_command(json.dumps(command, default=str).encode(), job.encode())}
 
 
 def of_platform(device: torch.device | None) -> dict[str, str]:

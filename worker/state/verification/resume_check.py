@@ -72,10 +72,8 @@ class ResumeCheck:
         self._restarted_for: agent_channel.ResumeTest | None = None  # The test that has caused this attempt.
         self.is_data_order_checked = False
         """Whether the samples that this rank has skipped are known to be those that it had consumed."""
-        self.accepted_changes: set[verification.Condition] = set()
+        self.accepted_changes: set[Condition] = set()
         """Further conditions that have changed since the state was saved, with the consent of the user."""
-        self.has_code_changed = False
-        """Whether the script or one of the user's modules was edited after the resumed state was saved."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
         self.last_step: int | None = None
@@ -237,8 +235,6 @@ class ResumeCheck:
         else:
             comparison = verification.compare(self._original, self._first_replay, self._replay)
         changed = verification.changed_conditions(self._saved_conditions, self.conditions())
-        if self.has_code_changed:
-            changed |= {Condition.CODE}
         return msgspec.structs.replace(
             comparison,
             reported_difference=self._reported_difference,

@@ -51,6 +51,7 @@ class Condition(enum.Enum):
 
     CODE = "code"
     ARGUMENTS = "command line"
+    HYPERPARAMETERS = "hyperparameters"
     DATASET = "dataset"
     HARDWARE = "hardware"
     TORCH = "torch version"
@@ -131,7 +132,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
-    if not {Condition.CODE, Condition.ARGUMENTS, Condition.DATASET}.isdisjoint(changed):
+    if not {Condition.CODE, Condition.ARGUMENTS, Condition.HYPERPARAMETERS, Condition.DATASET}.isdisjoint(changed):
         return frozenset(_DESCRIPTIONS)
     return _PLATFORM_DEPENDENT if changed else frozenset()
 
