@@ -17,7 +17,7 @@ import msgspec
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.run.grace import pending_checkpoint_timeout
-from reknit.runtime import log
+from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
 from reknit.worker.process import agent_channel
@@ -54,6 +54,11 @@ from .verification.verdict import Condition
 
 Locate = Callable[[], tuple[bytes, Any]]
 """A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
+
+_COLLECTIVE_AFTER_BREAK = (
+    "a state_dict() runs a collective, which is unsafe after `break` or an exception; declare the module or optimizer "
+    "itself, or end the loop through its iterable, for example with itertools.takewhile"
+)
 
 _log = log.get("state")
 
@@ -167,12 +172,16 @@ class Coordinator:
         self._timer = schedule.StepTimer(self._step, time.monotonic())
         return self._find_saved() if may_have_saved_state else None
 
-    def hold_final_state(self, locate: Locate) -> None:
-        """Copy the state of a training that ends without a checkpoint. This is not collective."""
+    def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
+        """Copy the state of a training that ends without a checkpoint. This is collective only if ``on_all_ranks``."""
+        # After an exception on one rank, a collective would hang, or would be paired with one of a training step.
+        may_communicate = on_all_ranks or self.group.size == 1
 
         def copy() -> RankState:
             check_process_groups(self._queue.device)  # The copy would wait for a failed collective.
-            state = copy_to_host(self._capture(locate))
+            with nullcontext() if may_communicate else _torch_compat.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
+                live = self._capture(locate)
+            state = copy_to_host(live)
             check_process_groups(self._queue.device)
             return state
 

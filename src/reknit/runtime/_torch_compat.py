@@ -657,6 +657,24 @@ def missing_nccl_apis() -> list[str]:
     return [name for owner, name in needed if not hasattr(owner, name)]
 
 
+@contextmanager
+def rejecting_collectives(message: str) -> Iterator[None]:
+    """Raise ``RuntimeError(message)`` in place of each collective that this thread would start in the context."""
+    base: Any = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
+    dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
+
+    class Rejecting(base):  # type: ignore[misc]
+        def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if dtensor in types:
+                return NotImplemented  # DTensor then dispatches its local operators and collectives to this mode.
+            if "c10d" in function.namespace and not function.name().endswith("wait_tensor"):
+                raise RuntimeError(message)
+            return function(*args, **(kwargs or {}))
+
+    with Rejecting():
+        yield
+
+
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
     c10d = sys.modules["torch"]._C._distributed_c10d
     names = (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION)

@@ -135,6 +135,20 @@ def _probe_collective_errors() -> None:
         _expect("the error state of NCCL", _torch_compat.can_read_nccl_errors(), True)
 
 
+def _probe_rejecting_collectives() -> None:
+    import torch
+    import torch.distributed as dist
+
+    group: Any = dist.ProcessGroup(_hash_store(), 0, 1)
+    message = None
+    try:
+        with _torch_compat.rejecting_collectives("rejected"):
+            group.allreduce([torch.ones(1)])
+    except RuntimeError as error:
+        message = str(error)
+    _expect("a collective in a dispatch mode", message, "rejected")
+
+
 def _probe_hang_detection() -> None:
     """Let one of two ranks enter an all-reduce before the other, and check what the flight recorder shows."""
     import torch
@@ -271,6 +285,11 @@ FEATURES = (
         "detecting an unfinished accumulation of FSDP2",
         "each step of reknit.State must be a complete accumulation",
         _probe_unreduced_gradients,
+    ),
+    Feature(
+        "copying the state without collectives",
+        "a training that follows a `break` may be unable to resume",
+        _probe_rejecting_collectives,
     ),
     Feature("reading distributed checkpoints", "--init-from may reject them", _probe_dcp_metadata),
     Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding),

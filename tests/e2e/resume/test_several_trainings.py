@@ -51,3 +51,10 @@ def test_run_with_too_many_trainings_continues_with_a_higher_limit(sandbox: Sand
     resumed = run_folds(sandbox)
     assert "resuming after step 13" in resumed.shown
     assert result_line(resumed.out) == expected
+
+
+@pytest.mark.parametrize("fault", ["step", "iterable"])
+def test_exception_on_one_rank_does_not_wait_for_a_collective_state_dict(sandbox: Sandbox, fault: str) -> None:
+    job = run(sandbox, reknit_run(2, "--max-restarts=0"), "exception_in_loop", "", code=1, FAULT=fault, **WITH_TORCH)
+    assert "ValueError: injected failure" in job.shown
+    assert ("reading the state" in job.out) == (fault == "step")

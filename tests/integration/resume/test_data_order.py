@@ -52,8 +52,9 @@ class Attempt:
             self._epochs.resume(self.saved["epochs"], rank_is_new=False)
             random_state.restore(saved["random"], None)
 
-    def start_training(self) -> None:
-        self._epochs = DataOrder(self._context, range(9), None, 0)
+    def start_training(self, iterable: Any = range(9)) -> DataOrder:
+        self._epochs = DataOrder(self._context, iterable, None, 0)
+        return self._epochs
 
     def note_data_order_checked(self) -> None:
         self.is_checked = True
@@ -309,3 +310,31 @@ def test_loader_of_a_finished_training_causes_a_warning_in_the_next_one() -> Non
     attempt.start_training()
     attempt.epoch(seeded())
     assert attempt.warnings
+
+
+@pytest.mark.parametrize(("second_seed", "warns"), [(1, False), (2, True)])
+def test_loader_of_a_skipped_training_causes_a_warning_unless_it_has_resumed(second_seed: int, warns: bool) -> None:
+    first = Attempt()
+    first.epoch(seeded(1))
+    second = Attempt()
+    second.epoch(seeded(second_seed), 3)
+    attempt = Attempt(first.saved)
+    attempt.saved = second.saved
+    attempt.start_training().resume(second.saved["epochs"], rank_is_new=False)
+    attempt.epoch(seeded(second_seed))
+    attempt.start_training()
+    attempt.epoch(seeded(1))
+    assert bool(attempt.warnings) == warns
+
+
+def test_epoch_counter_survives_several_skipped_trainings() -> None:
+    before = Attempt()
+    after = Attempt()
+    original = Counting()
+    restarted = Counting()
+    for _ in range(3):
+        order = before.start_training(original)
+        order.start()
+        saved = order.state_dict(len(list(original)), ended=True)
+        after.start_training(restarted).resume(saved, rank_is_new=False)
+    assert list(restarted) == list(original)

@@ -137,14 +137,12 @@ class DataOrder:
             self._restore_kept(previous)
         elif self._pipeline.has_dataset:
             self._warn_if_unclaimed()
-        if self._pipeline.has_dataset:
-            self._context.histories.unclaimed = []
         self._record_start()
 
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
         """Return the pipeline to the start of the saved epoch. This may draw from the global generators."""
         self._sites = {ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()}
-        self._context.histories.unclaimed = [
+        self._context.histories.unclaimed += [
             variable
             for state in saved["sites"].values()
             for variable in state["at_end"]
@@ -265,7 +263,7 @@ class DataOrder:
     def _restore_kept(self, previous: list[tuple[Reading, SavedVariable]]) -> None:
         """Restore the values with which the last loop before the restart ended, unless the script has set others."""
         for current, saved in previous:
-            if current.digest != saved["initial"]:
+            if not current.is_untouched(saved):
                 continue
             path = saved["paths"][0]
             between_loops = self._site.state["between_loops"][path]
@@ -304,6 +302,7 @@ class DataOrder:
         context = self._context
         site = self._site
         self._at_start = context.histories.read(self._pipeline.variables)
+        context.histories.claim(self._at_start)
         self._running_loaders = self._find_running_loaders()
         is_covered = accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
         if site.histories is not None and not is_covered:

@@ -123,6 +123,7 @@ class Loops:
         self._options = Options()
         self._saved: SavedState | None = None  # `None` once the saved position is reached.
         self._open: list[Loop] = []
+        self._has_raised = False  # Whether a loop has raised an exception since the latest iteration started.
         self._histories = Histories()
         self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
@@ -201,8 +202,12 @@ class Loops:
             if not depth:
                 self.save_end(loop, resumable=loop.frame.was_left)
         except GeneratorExit:
-            if not depth:
-                self.hold_end(loop)
+            # The copy would wait for the prefetched batches of a loader that has failed or timed out.
+            if not depth and not self._has_raised:
+                self.hold_end(loop, on_all_ranks=False)
+            raise
+        except Exception:
+            self._has_raised = True
             raise
         finally:
             self.leave(loop)
@@ -280,13 +285,13 @@ class Loops:
         loop.frame.ended = True
         self._coordinator.loop_ended(self._locate, resumable=resumable)
 
-    def hold_end(self, loop: Loop) -> None:
-        """Copy the state with which an outermost loop is left, in case a training follows. This is not collective."""
+    def hold_end(self, loop: Loop, *, on_all_ranks: bool) -> None:
+        """Copy the state with which an outermost loop is left. See :meth:`Coordinator.hold_final_state`."""
         if self._saved is None and loop in self._open:
             del self._open[1:]
             loop.frame.ended = True
             loop.frame.was_left = True
-            self._coordinator.hold_final_state(lambda: self._locate(collective=False))
+            self._coordinator.hold_final_state(lambda: self._locate(collective=False), on_all_ranks=on_all_ranks)
 
     def finish_saving(self) -> None:
         """Wait for the replication of the latest snapshot, and commit a checkpoint that is being written."""
@@ -330,6 +335,7 @@ class Loops:
         first, steps_in_a_row = True, 0
         while (item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)) is not END:
             self.start_step()
+            self._has_raised = False
             yield item
             if loop not in self._open:
                 raise UsageError(

@@ -36,6 +36,7 @@ class History:
     initial: int  # The digest of its first value.
     indices: Any  # The first index list. A sampler that replaces the list does not shuffle it in place.
     changes_in_loop: bool = False
+    restored: int | None = None  # The digest of the latest value that a resume or a skipped training has restored.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,6 +53,10 @@ class Reading:
         """Whether this is the first value that a loop saw."""
         return self.digest == self.history.initial
 
+    def is_untouched(self, saved: SavedVariable) -> bool:
+        """Return whether the restarted script has left the first value, or the one that a skipped training restored."""
+        return self.digest in (saved["initial"], self.history.restored)
+
     def save(self, loaded: int | None = None) -> SavedVariable:
         """Return the reading in a form that ``State`` can serialize."""
         return SavedVariable(paths=self.variable.paths, value=self.value, initial=self.history.initial, loaded=loaded)
@@ -64,7 +69,14 @@ class Histories:
         self._by_owner: dict[int, dict[str, History]] = {}
         self._pinned: collections.deque[object] = collections.deque()
         self.unclaimed: list[SavedVariable] = []
-        """What the idle pipelines of the latest resumed loop had kept, until another loop over a dataset starts."""
+        """What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a pipeline."""
+
+    def claim(self, readings: Iterable[Reading]) -> None:
+        """Remove the unclaimed values that have a path and the first value of one of these variables."""
+        used = {(path, one.history.initial) for one in readings for path in one.variable.paths}
+        self.unclaimed = [
+            saved for saved in self.unclaimed if used.isdisjoint((path, saved["initial"]) for path in saved["paths"])
+        ]
 
     def read(self, variables: Iterable[Variable]) -> list[Reading]:
         """Return the current values of the variables that can be state."""
@@ -119,7 +131,7 @@ def save(readings: Iterable[Reading]) -> list[SavedVariable]:
 
 def may_restore(current: Reading, saved: SavedVariable, *, rank_is_new: bool) -> bool:
     """Return whether a resumed loop replaces the current value of a variable with the saved one."""
-    if current.digest in (saved["initial"], saved["loaded"]):
+    if current.is_untouched(saved) or current.digest == saved["loaded"]:
         return True
     if rank_is_new:  # The value belongs to another rank, and the script may have seeded each rank differently.
         return False
@@ -132,3 +144,4 @@ def restore(current: Reading, saved: SavedVariable) -> None:
     """Restore a variable together with its history, which the next restart needs."""
     current.variable.write(saved["value"])
     current.history.initial = saved["initial"]
+    current.history.restored = digest(saved["value"])

@@ -132,7 +132,7 @@ class TrainerLoops:
         assert self._epochs is not None
         self.end_epoch()
         self._loops.finish_saving()
-        self._loops.hold_end(self._epochs)
+        self._loops.hold_end(self._epochs, on_all_ranks=True)
         self.close()
 
     def close(self) -> None:
