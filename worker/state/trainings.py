@@ -24,7 +24,7 @@ from .snapshots import staging
 from .snapshots.parts import Part
 from .snapshots.store import memory_budget
 
-_EPOCH_REMEDY = "if these trainings are epochs, write `for epoch in state.loop(range(epochs))`"
+_EPOCH_REMEDY = "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
 
 
 class RankState(NamedTuple):
@@ -154,7 +154,8 @@ class Trainings:
     def _explain(self, limit: int) -> None:
         self._group.report(
             "a second training starts; a restart skips each finished training and restores only its declared state, "
-            f"from a checkpoint that is kept; the job fails after {limit} trainings (max_trainings), so {_EPOCH_REMEDY}"
+            f"from a checkpoint that is kept; a script can run at most {limit} trainings (max_trainings); "
+            f"{_EPOCH_REMEDY}"
         )
         if self._context.init_from:
             self._group.report("--init-from applies only to the first training")

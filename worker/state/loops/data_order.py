@@ -30,6 +30,10 @@ DRAWS_GLOBALLY = (
     "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
     "to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
 )
+_DREW_WHILE_SKIPPING = (
+    "loading its consumed batches again drew from a global or declared generator, so their order was not compared; "
+    "the order can differ only if it depends on a generator from which the training steps draw too"
+)
 _PARTLY_EQUAL = (
     "some fields of its batches had other values when they were loaded again; if the dataset has its own random "
     "generator, declare it in State"
@@ -203,7 +207,7 @@ class DataOrder:
         elif outcome is Outcome.PARTLY_EQUAL:
             context.warn(self._iterable, _PARTLY_EQUAL)
         elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():
-            context.warn(self._iterable, DRAWS_GLOBALLY)
+            context.warn(self._iterable, _DREW_WHILE_SKIPPING)
         elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
             context.coordinator.note_data_order_checked()
         is_exact = self._site.state["is_length_exact"]
