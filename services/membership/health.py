@@ -22,6 +22,8 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             suspected = {member.node: attempt.generation for member in attempt.suspects}
             return dataclasses.replace(attempts, blamed={**attempts.blamed, **suspected})
         case NodeUnhealthy() if event.run == run:
+            if attempt is not None and event.node in attempt.nodes:
+                attempts = dataclasses.replace(attempts, latest=dataclasses.replace(attempt, has_unhealthy_node=True))
             ready = {node: report for node, report in attempts.ready.items() if node != event.node}
             return dataclasses.replace(attempts, ready=ready, unhealthy=attempts.unhealthy | {event.node})
         case AgentJoined(again=0) if event.run == run:  # A new agent checks its node in any case.

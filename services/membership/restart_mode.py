@@ -30,6 +30,7 @@ from reknit.events import (
     NodePrepared,
     NodeReady,
     NodeResizing,
+    NumericalFaultReported,
     ResizePlanned,
     WorkerExited,
     WorkerFailed,
@@ -40,14 +41,14 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
 
-from . import health, missing_nodes, quarantine, resize_plan
+from . import health, missing_nodes, quarantine, resize_plan, rollbacks
 from .admission import quarantined_nodes
 from .failure_series import FailureSeries
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
 from .observations import node_is_gone
 from .progress import made_progress, steps_reached
 from .root_cause import hang_failure, root_cause
-from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, put
+from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, Rollbacks, put
 from .topology import natural_sort_key
 
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
@@ -101,6 +102,8 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
+        case NumericalFaultReported(run=log_state.run):
+            attempts = rollbacks.apply(attempts, event)
         case WorkerUnreachable(refused=True):
             attempts = _record_dead_agent(log_state, event.address)
     return attempts
@@ -149,7 +152,7 @@ def _inherited(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
     # An agent that has missed the start of this attempt starts it now.
     ready = {node: report for node, report in attempts.ready.items() if set(report.members).isdisjoint(world.members)}
-    return dataclasses.replace(attempts, latest=attempt, ready=ready)
+    return dataclasses.replace(attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks))
 
 
 def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
@@ -176,7 +179,7 @@ def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     if attempt is not None and attempt.rank_of(*process) is not None:
         if isinstance(event, WorkerExited):
             attempt = dataclasses.replace(attempt, exits=put(attempt.exits, event.worker, event))
-        if not attempt.planned and not _has_failed(attempt):
+        if not attempt.planned and not attempt.has_failed:
             attempt = dataclasses.replace(attempt, planned=_reason_to_stop(event))
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
 
@@ -308,7 +311,8 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     if attempt is not None and attempt.running:
         return _supervise(state, attempt, now)
     if (end := _failed_end(log_state)) is not None:
-        return None if missing_nodes.delays_final_save(log_state, state.local, now) else end
+        is_undecided = end.numerical_fault is not None and rollbacks.awaits_health_checks(log_state, state.local, now)
+        return None if is_undecided or missing_nodes.delays_final_save(log_state, state.local, now) else end
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
         failure = root_cause(attempt)
         return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
@@ -327,7 +331,7 @@ def _failed_end(log_state: LogState) -> JobFinished | None:
         if failure.unattributed:
             return JobFinished(run=log_state.run, outcome="failed", reason=reason, unattributed=True)
         return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
-    return None
+    return rollbacks.failed_end(log_state)
 
 
 def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:
@@ -346,10 +350,6 @@ def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged
     return _world(state, "paused", attempt.planned, planned=True)
 
 
-def _has_failed(attempt: Attempt) -> bool:
-    return attempt.failure is not None or bool(attempt.lost) or any(not e.expected for e in attempt.exits.values())
-
-
 def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Return an event that stops all running ranks if a rank failed or hangs, or if nodes joined or left."""
     if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
@@ -360,7 +360,7 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
         return None
     if attempt.planned:
         return _world(state, "paused", attempt.planned, planned=True)
-    if _has_failed(attempt):
+    if attempt.has_failed:
         return _world(state, "paused", "a rank failed, so all ranks are being stopped")
     is_ending = state.log_state.stop is not None
     return None if is_ending else _hang_or_growth(state, attempt, now)
@@ -533,5 +533,6 @@ def _world(
         removed=tuple(member.worker for member in suspects),
         awaiting=awaiting,
         restarts=log_state.restarts,
+        numerical_checks=log_state.attempts.rollbacks.checks,
         planned=planned,
     )

@@ -26,6 +26,8 @@ from reknit.events import (
     Mode,
     NodeHeartbeat,
     NodeReady,
+    NumericalChecks,
+    NumericalFaultReported,
     RingBroken,
     RunEndRequested,
     RunRemembered,
@@ -81,6 +83,13 @@ class Attempt:
     plan: ResizePlan = ResizePlan()
     retry_pause: float = 0.0  # Seconds between the failure of this attempt and the start of the next one.
     retry_at: float | None = None  # The end of that pause on the broker's clock, once it has been announced.
+    fault_report: NumericalFaultReported | None = None  # The numerical fault that ends this attempt.
+    has_unhealthy_node: bool = False  # Whether one of its nodes has since failed a health check.
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a rank has failed or a node was lost."""
+        return self.failure is not None or bool(self.lost) or any(not e.expected for e in self.exits.values())
 
     @property
     def nodes(self) -> set[str]:
@@ -106,6 +115,15 @@ class Attempt:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Rollbacks:
+    """What a run remembers of its numerical faults. See ``rollbacks.py``."""
+
+    checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)  # For the next attempt.
+    good_step: int = 0  # The step to which the latest rollback has returned.
+    without_progress: int = 0  # The number of rollbacks since that step last increased.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Attempts:
     """The state of a run in restart mode: the latest launch of its ranks, the ready nodes and the latest failure."""
 
@@ -124,6 +142,7 @@ class Attempts:
     blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
     """For each node that may have caused a failure, the generation of the latest such attempt."""
     unhealthy: frozenset[str] = frozenset()  # The nodes whose latest health check has failed.
+    rollbacks: Rollbacks = Rollbacks()
 
 
 # --------------------------------------------------------------------------------------------- Connectivity of the ring

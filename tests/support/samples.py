@@ -88,6 +88,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.RunEndRequested(run="r1", outcome="stopped", reason="requested by reknit stop"),
     events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
     events.MilestoneReached(run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5),
+    events.NumericalFaultReported("r1", 3, "recurred", events.NumericalFault("non-finite", 121, 120, "model.bias", 1)),
     events.ResumeChecked(run="r1", generation=3, step=40, verdict="differs", detail="the weights differ", test=True),
     events.JobUnverified(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
     events.ChaosRequested(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),

@@ -27,6 +27,8 @@ from reknit.events import (
     Event,
     JobSubmitted,
     NodeProgress,
+    NumericalChecks,
+    NumericalFaultReported,
     RankError,
     ReductionServerJoined,
     ReductionServerLeft,
@@ -72,7 +74,7 @@ class RankProcess:
     step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
     replaces_sigterm: bool = False  # `State` defers a SIGTERM that would otherwise end the process at once.
-    awaits_kill: bool = False  # A resume test has asked for a restart, which must resemble a failure.
+    awaits_kill: bool = False  # The script's signal handler must not save, because of a resume test or a rollback.
     is_saving: bool = False  # It is writing a final checkpoint.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
@@ -118,6 +120,9 @@ class Ranks:
         self._latest_checkpoint: tuple[int, int] | None = None
         self._processes: dict[str, RankProcess] = {}
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
+        self._nodes: list[str] = []  # The node of each rank in the latest attempt.
+        self._numerical_checks = NumericalChecks()
+        self._reported_faults: set[str] = set()  # The message IDs of the latest attempt's reports.
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
         self._master_port: socket.socket | None = None
@@ -203,6 +208,8 @@ class Ranks:
             self._latest_checkpoint = generation_of(event.checkpoint), event.step
         elif isinstance(event, CheckpointRequested):
             self._send_to_attached(agent_channel.SaveRequested(event.at_step))
+        elif isinstance(event, NumericalFaultReported):
+            self._prepare_rollback(event)
         if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
             return
         if isinstance(event, ReductionServerJoined):
@@ -257,6 +264,9 @@ class Ranks:
             OSError: If the log directory could not be created.
         """
         self._generation, self._spec = world.generation, spec
+        self._nodes = [member.node for member in world.members]
+        self._numerical_checks = world.numerical_checks
+        self._reported_faults.clear()
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         self._in_rank_order = [worker for _, worker in local]
         if not keep_ports:
@@ -328,7 +338,7 @@ class Ranks:
         process.stop_requested = True
         process.final_stall.freeze(time.monotonic())
         process.deferred_signal = number
-        if graceful and process.looping:
+        if graceful and process.looping and not process.awaits_kill:
             with suppress(ConnectionError):
                 agent_channel.send(process.channel, request)
         else:
@@ -510,6 +520,8 @@ class Ranks:
                 process.unsaved_result = message.error
             case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
+            case agent_channel.FaultFound():
+                self._report_fault(message)
             case agent_channel.MilestonePassed(event=reached):
                 self._post(Post(reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"))
             case agent_channel.ServersSelected(event=selected):
@@ -539,6 +551,26 @@ class Ranks:
             self._set_looping(worker, agent_channel.Looping(looping=False))
             self._dispatch_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
 
+    def _report_fault(self, found: agent_channel.FaultFound) -> None:
+        fault = found.fault
+        if fault.rank is not None and fault.node is None:
+            fault = msgspec.structs.replace(fault, node=self._nodes[fault.rank])
+        report = NumericalFaultReported(self._context.run, self._generation, found.outcome, fault)
+        message_id = f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
+        if message_id not in self._reported_faults:
+            self._reported_faults.add(message_id)
+            self._post(Post(report, message_id))
+            self._prepare_rollback(report)
+
+    def _prepare_rollback(self, report: NumericalFaultReported) -> None:
+        """Replace the stop signal of ranks that have a suspect state with SIGKILL, so that they cannot save it."""
+        if not report.ends_attempt or (report.run, report.generation) != (self._context.run, self._generation):
+            return
+        for worker, process in self._processes.items():
+            if process.started_at is not None:
+                process.awaits_kill = True
+                self._send_deferred_signal(worker)
+
     def _dispatch_soon(self, trigger: Input) -> None:
         # The reducer may be running now, because it asked to stop this process.
         asyncio.get_running_loop().call_soon(self._dispatch, trigger)
@@ -560,6 +592,8 @@ class Ranks:
             latest_checkpoint=self._latest_checkpoint,
             test_resume_at=self._spec.test_resume_at or None,
             allow_dataset_change=self._spec.allow_dataset_change,
+            on_numerical_fault=self._spec.on_numerical_fault,
+            numerical_checks=self._numerical_checks,
         )
 
     def _attach(self, worker: str) -> None:
@@ -578,6 +612,7 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--checkpoint-every-steps": spec.checkpoint_every_steps,
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
         "--on-resume-mismatch": spec.on_resume_mismatch == "stop",
+        "--on-numerical-fault": spec.on_numerical_fault == "alert",
         "--gradient-dtype": spec.gradient_dtype == "bf16",
         "--reduction": spec.reduction == "servers",
     }

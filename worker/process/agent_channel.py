@@ -14,8 +14,11 @@ import msgspec
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
+    FaultOutcome,
     LoggedValue,
     MilestoneReached,
+    NumericalChecks,
+    NumericalFault,
     RankError,
     ReductionSelected,
     ReductionServerJoined,
@@ -109,6 +112,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
+    on_numerical_fault: Literal["rollback", "alert"] = "rollback"
+    numerical_checks: NumericalChecks = NumericalChecks()
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
@@ -169,6 +174,13 @@ class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
     """Message that asks the agent to publish whether the steps that were repeated after a restart were identical."""
 
     event: ResumeChecked
+
+
+class FaultFound(msgspec.Struct, frozen=True, tag=True):
+    """Message with which every rank reports the same numerical fault to its agent. See ``NumericalFaultReported``."""
+
+    outcome: FaultOutcome
+    fault: NumericalFault
 
 
 class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
@@ -241,7 +253,7 @@ Message = (
     Start | Connecting | Progress | FeatureDisabled | Raised
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
-    | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged
+    | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged | FaultFound
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 

@@ -217,6 +217,13 @@ class JobSettings:
         modes=RESTART,
         metavar="alert|stop",
     )
+    on_numerical_fault: Literal["rollback", "alert"] = _setting(
+        "rollback",
+        "Response if a tensor in reknit.State becomes NaN or infinite, or if DDP replicas start to differ. "
+        "`rollback` repeats the steps since the last good state, and `alert` only raises an alert.",
+        modes=RESTART,
+        metavar="rollback|alert",
+    )
     allow_dataset_change: bool = _setting(
         False,
         "Let reknit.State resume although the length of the dataset has changed. Training continues at the saved "

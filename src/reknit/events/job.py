@@ -6,6 +6,7 @@ from typing import Literal
 
 from .checkpoint import CheckpointCommitted
 from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
+from .numerics import NumericalFault
 from .world import WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
@@ -56,6 +57,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     )
     test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
+    on_numerical_fault: Literal["rollback", "alert"] = "rollback"  # Restart mode: the response to a suspect state.
     allow_dataset_change: bool = False  # Restart mode: resume although the length of the dataset has changed.
     require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
@@ -245,3 +247,4 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
     unattributed: bool = False  # The ranks have failed, but the evidence identifies no `root_worker`.
     withdrawn: bool = False  # The run never started, because another one has precedence. Its nodes submit again.
+    numerical_fault: NumericalFault | None = None  # Restart mode: the recurring fault that has failed the run.

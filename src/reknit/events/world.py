@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from .common import Event, Evidence, Layout, Member, Mode
+from .numerics import NumericalChecks
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):
@@ -45,6 +46,7 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     missing_nodes: bool = False  # Restart mode: `join_timeout` has expired, so the run saves and ends.
     first_generation: int = 1
     """In ring mode, the earliest generation in which this run can have committed a training step."""
+    numerical_checks: NumericalChecks = NumericalChecks()  # Restart mode: how the ranks check their state.
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.events import Event, NodeUnhealthy, WorkerFailed, WorldChanged
+from reknit.events import Event, NodeUnhealthy, NumericalFaultReported, WorkerFailed, WorldChanged
 
 from . import ranks
 from .state import CheckHealth, Decision, HealthChecked, Post, Report, State
@@ -27,6 +27,8 @@ def note_event(state: State, event: Event) -> State:
         health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
     elif isinstance(event, WorkerFailed) and event.rank >= 0 and _is_suspected(state, event):
         health = replace(health, required=health.latest_attempt)
+    elif isinstance(event, NumericalFaultReported) and _may_have_caused(state, event):
+        health = replace(health, required=max(health.required, min(event.generation, health.latest_attempt)))
     return replace(state, health=health)
 
 
@@ -34,6 +36,10 @@ def _is_suspected(state: State, failure: WorkerFailed) -> bool:
     if failure.unattributed:
         return not state.saving.is_spare
     return state.record(failure.worker) is not None
+
+
+def _may_have_caused(state: State, report: NumericalFaultReported) -> bool:
+    return report.run == state.run and not state.saving.is_spare and report.requires_health_check(state.node)
 
 
 def reconcile(state: State, now: float) -> Decision:

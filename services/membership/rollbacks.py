@@ -1,0 +1,82 @@
+"""Decides what follows from a numerical fault in restart mode. All functions are pure.
+
+A rollback is a planned restart whose ranks check each repeated step. See docs/design/rollback.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import msgspec
+
+from reknit.events import JobFinished, NumericalFault, NumericalFaultReported
+from reknit.run.numerical_faults import describe_failure, describe_fault
+
+from . import health
+from .missing_nodes import RETURN_TIMEOUT, live_nodes
+from .state import Attempts, LocalObservations, LogState, Rollbacks
+
+MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
+"""Ends a loop in which each replay is clean or removes a node, but no later state is ever saved."""
+
+
+def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
+    """Apply a report of the ranks. Every agent publishes it, so it may arrive again or after the next start."""
+    attempt = attempts.latest
+    if attempt is None or attempt.generation != report.generation or attempt.fault_report is not None:
+        return attempts
+    rollbacks = attempts.rollbacks
+    if report.ends_attempt:
+        rollbacks = _roll_back(rollbacks, report.fault)
+        # As in any planned stop, the exits that follow are not failures. An earlier failure remains one.
+        planned = attempt.planned if attempt.has_failed else describe_fault(report.fault)
+        attempt = dataclasses.replace(attempt, fault_report=report, planned=planned)
+    elif report.outcome == "recurred":
+        rollbacks = _accept_different_replicas(rollbacks)
+    elif report.outcome == "transient":
+        rollbacks = dataclasses.replace(rollbacks, checks=msgspec.structs.replace(rollbacks.checks, replay=None))
+    suspected = {node: attempt.generation for node in attempt.nodes if report.requires_health_check(node)}
+    return dataclasses.replace(attempts, latest=attempt, rollbacks=rollbacks, blamed={**attempts.blamed, **suspected})
+
+
+def _roll_back(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
+    count = 1 if fault.good_step > rollbacks.good_step else rollbacks.without_progress + 1
+    rollbacks = Rollbacks(msgspec.structs.replace(rollbacks.checks, replay=fault), fault.good_step, count)
+    if fault.kind == "replicas-differ" and count > MAX_ROLLBACKS_WITHOUT_PROGRESS:
+        return _accept_different_replicas(rollbacks)
+    return rollbacks
+
+
+def _accept_different_replicas(rollbacks: Rollbacks) -> Rollbacks:
+    checks = msgspec.structs.replace(rollbacks.checks, compare_replicas=False)
+    if checks.replay is not None and checks.replay.kind == "replicas-differ":
+        checks = msgspec.structs.replace(checks, replay=None)
+    return Rollbacks(checks)
+
+
+def failed_end(log_state: LogState) -> JobFinished | None:
+    """Return the event that ends the run, unless a health check has removed a node that may have caused the fault."""
+    attempt = log_state.attempts.latest
+    if attempt is None or attempt.fault_report is None:
+        return None
+    report = attempt.fault_report
+    is_unexplained = report.is_recurring_non_finite and not attempt.has_unhealthy_node
+    is_looping = log_state.attempts.rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
+    if not is_unexplained and not is_looping:
+        return None
+    reason = describe_failure(report.fault)
+    return JobFinished(run=log_state.run, outcome="failed", reason=reason, numerical_fault=report.fault)
+
+
+def awaits_health_checks(log_state: LogState, local: LocalObservations, now: float) -> bool:
+    """Return whether a node of an attempt that ended with a numerical fault may still fail its health check."""
+    attempts = log_state.attempts
+    attempt = attempts.latest
+    if attempt is None or attempt.fault_report is None or log_state.stop is not None:
+        return False
+    nodes = attempt.nodes & live_nodes(log_state, local, now)
+    if nodes & health.being_checked(attempts):
+        return True  # The agents enforce the timeout of the check.
+    # Only its `node.ready` shows whether a node has a health check.
+    may_return = local.idle_since is None or now - local.idle_since < RETURN_TIMEOUT
+    return may_return and not nodes.issubset(attempts.ready)

@@ -1,0 +1,55 @@
+"""The findings of the numerical checks of `reknit.State` in restart mode. See docs/design/rollback.md."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from .common import Event, Part
+
+FaultKind = Literal["non-finite", "replicas-differ"]
+FaultOutcome = Literal["detected", "transient", "recurred", "ignored"]
+
+
+class NumericalFault(Part, frozen=True):
+    """Describes a training state that is suspect. Steps count from 1."""
+
+    kind: FaultKind
+    step: int  # The earliest step after which the state is known to be suspect.
+    good_step: int  # The step of the latest good snapshot or checkpoint, or 0 if the script would start again.
+    tensor: str  # The name of the first suspect tensor.
+    rank: int | None = None  # Set only if there is evidence against this rank.
+    node: str | None = None  # The node on which that rank ran. The agent adds it.
+    samples: tuple[int, ...] = ()  # The dataset indices of that rank's batch, if they are known.
+    skip_steps: tuple[int, int] | None = None
+    """The first and last step that `--skip-steps` must skip to avoid the fault, if the loop supports that option."""
+
+
+class NumericalChecks(Part, frozen=True):
+    """Specifies how the ranks of an attempt check their state."""
+
+    replay: NumericalFault | None = None  # If it is set, the ranks check each step up to the step of this fault.
+    compare_replicas: bool = True
+
+
+class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
+    """Reports that the ranks have found a suspect state, or what the replay of its steps has shown."""
+
+    run: str
+    generation: int  # The generation of the attempt that reports.
+    outcome: FaultOutcome
+    """A `detected` fault is replayed, and is then `transient` or has `recurred`. An `ignored` one is not replayed."""
+    fault: NumericalFault
+
+    @property
+    def is_recurring_non_finite(self) -> bool:
+        """Whether the replay has produced non-finite values again."""
+        return self.outcome == "recurred" and self.fault.kind == "non-finite"
+
+    @property
+    def ends_attempt(self) -> bool:
+        """Whether the ranks have stopped training, and wait for their agents to kill them."""
+        return self.outcome == "detected" or self.is_recurring_non_finite
+
+    def requires_health_check(self, node: str) -> bool:
+        """Return whether a node of the attempt must pass its health check before it runs ranks again."""
+        return self.is_recurring_non_finite or (self.outcome != "transient" and node == self.fault.node)
