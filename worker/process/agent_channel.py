@@ -15,6 +15,7 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     FaultOutcome,
+    History,
     LoggedValue,
     MilestoneReached,
     NumericalChecks,
@@ -110,6 +111,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
     event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
     latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
+    history: History = History()
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"

@@ -96,6 +96,7 @@ class Coordinator:
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         self._intervals = schedule.Intervals(checkpoints=checkpoints)
         self._requested_step = 0
+        self.skipped_steps = attached.history.skipped_steps
         self.allows_dataset_change = attached.allow_dataset_change
         self._generation, self._snapshot_count = attached.generation, 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)

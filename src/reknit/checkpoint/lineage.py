@@ -38,7 +38,7 @@ def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
     parents: dict[str, set[str]] = {}
     for manifest in manifests:
         if manifest.parent:
-            parents.setdefault(manifest.run, set()).add(run_of(manifest.parent))
+            parents.setdefault(manifest.run, set()).update([run_of(manifest.parent), *manifest.earlier_runs])
     found, pending = {run}, [run]
     while pending:
         new = parents.get(pending.pop(), set()) - found

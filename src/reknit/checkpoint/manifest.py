@@ -83,6 +83,7 @@ class Manifest(Part, frozen=True):
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
     requires: tuple[str, ...] = ()
     """The directories of the earlier trainings' final checkpoints, which a resume from this checkpoint also reads."""
+    earlier_runs: tuple[str, ...] = ()  # The runs that `run` was resumed from, even if their checkpoints are deleted.
     term: int | None = None  # The term in which the checkpoint was committed, or None if the run had none.
     format: int = FORMAT  # Version of the checkpoint format.
 
@@ -129,6 +130,7 @@ def draft_manifest(
     parts: str = "",
     after_failure: bool = False,
     requires: Iterable[str] = (),
+    earlier_runs: Iterable[str] = (),
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
@@ -158,6 +160,7 @@ def draft_manifest(
         parts=parts,
         after_failure=after_failure,
         requires=tuple(requires),
+        earlier_runs=tuple(sorted(earlier_runs)),
     )
 
 
@@ -179,9 +182,10 @@ class Listed:
     path: StoragePath  # The checkpoint's directory.
     manifest: Manifest | None  # None if the manifest cannot be read.
     problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
-    foreign: bool = False  # True if the checkpoint belongs to a different job, or was committed after its term.
+    foreign: bool = False  # True if the checkpoint belongs to a different job, is late, or is abandoned.
     pinned: bool = False  # True if the checkpoint is exempt from retention.
     is_late: bool = False  # True if the checkpoint was committed after its term.
+    is_abandoned: bool = False  # True if a rollback has returned to an earlier checkpoint.
     format_error: UnsupportedFormat | None = None  # The error to raise if a run needs this checkpoint.
 
 

@@ -57,6 +57,7 @@ from .heartbeats import (
     WorkerHeartbeat,
     merge_metrics,
 )
+from .history import History, HistoryChanged, HistoryChangeRefused, HistoryRequest, JobRestartRequested, StepRanges
 from .job import (
     ChaosRequested,
     Continuation,

@@ -6,6 +6,7 @@ from typing import Literal
 
 from .checkpoint import CheckpointCommitted
 from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
+from .history import History
 from .numerics import NumericalFault
 from .world import WorldChanged
 
@@ -84,6 +85,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     autoscale: str = ""  # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
     term: int | None = None  # The term in which the run may write the job's checkpoints, or None if it claims none.
     continuation: Continuation | None = None  # Set if the run continues after the loss of its event log.
+    history: History = History()  # Restart mode: the rollbacks and skips with which the run starts. It is internal.
 
     @property
     def generation_base(self) -> int:

@@ -29,7 +29,8 @@ _EVENTS = {
     # The launcher and CLI commands that use a node's credentials file also have this role.
     "agent": {
         "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
-        "job": "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked numerical_fault",
+        "job": "restart history_changed history_refused "
+        "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked numerical_fault",
         "monitor": "silenced",
         "node": "joined ready resizing prepared unhealthy left",
         "reduction": "joined left selected",  # Reduction servers have this role too.

@@ -115,4 +115,5 @@ class PendingCheckpoint:
             parts=self.parts,
             after_failure=self.after_failure,
             requires=self.requires,
+            earlier_runs=() if parent is None else {*parent.earlier_runs, parent.run} - {run},
         )

@@ -1,0 +1,101 @@
+"""Events with which an operator restarts a run, rolls it back or skips steps. See docs/design/rollback.md."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from .common import Event, Part
+
+_RANGE = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
+_NO_STEPS = "none"
+
+
+class StepRanges(Part, frozen=True):
+    """A set of steps. Steps count from 1."""
+
+    ranges: tuple[tuple[int, int], ...] = ()  # Inclusive, ascending, and neither overlapping nor adjacent.
+
+    @classmethod
+    def of(cls, ranges: Iterable[tuple[int, int]]) -> StepRanges:
+        """Return the union of inclusive ranges."""
+        merged: list[tuple[int, int]] = []
+        for first, last in sorted(ranges):
+            if merged and first <= merged[-1][1] + 1:
+                merged[-1] = merged[-1][0], max(last, merged[-1][1])
+            else:
+                merged.append((first, last))
+        return cls(ranges=tuple(merged))
+
+    @classmethod
+    def parse(cls, text: str) -> StepRanges:
+        """Parse a value of `--skip-steps`, such as `121,200-250` or `none`. Raise `ValueError` if it is invalid."""
+        if text == _NO_STEPS:
+            return cls()
+        ranges = []
+        for item in text.split(","):
+            match = _RANGE.fullmatch(item.strip())
+            if match is None:
+                raise ValueError(f"expected steps or ranges such as 121,200-250, or {_NO_STEPS}")
+            first = int(match[1])
+            last = int(match[2] or first)
+            if not 1 <= first <= last:
+                raise ValueError("expected steps that count from 1, and ranges that do not end before they start")
+            ranges.append((first, last))
+        return cls.of(ranges)
+
+    def __contains__(self, step: int) -> bool:
+        return any(first <= step <= last for first, last in self.ranges)
+
+    def __bool__(self) -> bool:
+        return bool(self.ranges)
+
+    def __or__(self, other: StepRanges) -> StepRanges:
+        return self.of(self.ranges + other.ranges)
+
+    def __str__(self) -> str:
+        return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in self.ranges) or _NO_STEPS
+
+
+class HistoryRequest(Part, frozen=True):
+    """An operator's request to roll back or to skip steps. The ranks apply it once, when they start."""
+
+    id: str
+    rollback_to: int | None = None  # The step of the checkpoint to return to.
+    skip_steps: StepRanges | None = None  # They are added to the skipped steps. An empty set clears those instead.
+    resume_run: str | None = None  # The run that the command has named with `--resume`.
+
+
+class History(Part, frozen=True):
+    """The rollbacks and skips that the ranks of a run must honor."""
+
+    skipped_steps: StepRanges = StepRanges()
+    rollback_generation: int | None = None  # The attempt that has rolled back. Earlier snapshots are abandoned.
+    pending: tuple[HistoryRequest, ...] = ()  # The requests that the ranks have neither applied nor refused.
+    may_be_stale: bool = False  # The event log was lost, so the checkpoint directory may record later changes.
+
+
+class JobRestartRequested(Event, frozen=True, tag="job.restart"):
+    """A request to restart the ranks with the current code, as a planned change."""
+
+    run: str
+    reason: str
+    request: HistoryRequest | None = None
+
+
+class HistoryChanged(Event, frozen=True, tag="job.history_changed"):
+    """Reports that the ranks have recorded a rollback or a skip in the checkpoint directory."""
+
+    run: str
+    generation: int  # The attempt that has applied the request.
+    request: HistoryRequest
+    skipped_steps: StepRanges  # All steps that the run skips from now on.
+    previous_step: int  # The step of the latest saved state before the change.
+
+
+class HistoryChangeRefused(Event, frozen=True, tag="job.history_refused"):
+    """Reports that the ranks have refused a rollback or a skip, and continue from their latest state."""
+
+    run: str
+    request: HistoryRequest
+    reason: str
