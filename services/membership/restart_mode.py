@@ -25,6 +25,7 @@ from reknit.events import (
     AgentLeft,
     Event,
     Evidence,
+    HistoryChanged,
     JobFinished,
     Member,
     NodePrepared,
@@ -68,6 +69,8 @@ def apply(log_state: LogState, event: Event) -> LogState:
         attempts = _record_failure(log_state.attempts, event)
     else:
         attempts = _apply_to_attempts(log_state, event)
+    if isinstance(event, HistoryChanged) and event.run == log_state.run:
+        attempts = rollbacks.cancel_replay(attempts)
     attempts = health.apply(attempts, event, log_state.run)
     if attempts is log_state.attempts:
         return log_state

@@ -10,7 +10,7 @@ import dataclasses
 import msgspec
 
 from reknit.events import JobFinished, NumericalFault, NumericalFaultReported
-from reknit.run.numerical_faults import describe_failure, describe_fault
+from reknit.run.numerical_faults import checks_after, describe_failure, describe_fault, without_replica_comparison
 
 from . import health
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
@@ -25,33 +25,28 @@ def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
     attempt = attempts.latest
     if attempt is None or attempt.generation != report.generation or attempt.fault_report is not None:
         return attempts
-    rollbacks = attempts.rollbacks
+    rollbacks = dataclasses.replace(attempts.rollbacks, checks=checks_after(attempts.rollbacks.checks, report))
     if report.ends_attempt:
-        rollbacks = _roll_back(rollbacks, report.fault)
-        # As in any planned stop, the exits that follow are not failures. An earlier failure remains one.
-        planned = attempt.planned if attempt.has_failed else describe_fault(report.fault)
-        attempt = dataclasses.replace(attempt, fault_report=report, planned=planned)
-    elif report.outcome == "recurred":
-        rollbacks = _accept_different_replicas(rollbacks)
-    elif report.outcome == "transient":
-        rollbacks = dataclasses.replace(rollbacks, checks=msgspec.structs.replace(rollbacks.checks, replay=None))
+        rollbacks = _count_rollback(rollbacks, report.fault)
+        attempt = dataclasses.replace(attempt, fault_report=report)
+        # The fault may also have made ranks fail, in any order. It does not explain the loss of a node.
+        if attempt.failure is None and not attempt.lost:
+            attempt = dataclasses.replace(attempt, planned=describe_fault(report.fault))
     suspected = {node: attempt.generation for node in attempt.nodes if report.requires_health_check(node)}
     return dataclasses.replace(attempts, latest=attempt, rollbacks=rollbacks, blamed={**attempts.blamed, **suspected})
 
 
-def _roll_back(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
+def _count_rollback(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
     count = 1 if fault.good_step > rollbacks.good_step else rollbacks.without_progress + 1
-    rollbacks = Rollbacks(msgspec.structs.replace(rollbacks.checks, replay=fault), fault.good_step, count)
     if fault.kind == "replicas-differ" and count > MAX_ROLLBACKS_WITHOUT_PROGRESS:
-        return _accept_different_replicas(rollbacks)
-    return rollbacks
+        return Rollbacks(without_replica_comparison(rollbacks.checks))
+    return Rollbacks(rollbacks.checks, fault.good_step, count)
 
 
-def _accept_different_replicas(rollbacks: Rollbacks) -> Rollbacks:
-    checks = msgspec.structs.replace(rollbacks.checks, compare_replicas=False)
-    if checks.replay is not None and checks.replay.kind == "replicas-differ":
-        checks = msgspec.structs.replace(checks, replay=None)
-    return Rollbacks(checks)
+def cancel_replay(attempts: Attempts) -> Attempts:
+    """Forget the latest fault, because an operator has changed the steps that led to it."""
+    checks = msgspec.structs.replace(attempts.rollbacks.checks, replay=None)
+    return dataclasses.replace(attempts, rollbacks=Rollbacks(checks))
 
 
 def failed_end(log_state: LogState) -> JobFinished | None:

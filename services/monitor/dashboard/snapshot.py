@@ -48,6 +48,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             **{name: details[name] for name in ("job", "run", "script", "mode", "root_worker", "state_hash")},
             "state": state,
             "resume": details["resume"]["mismatch"] or details["resume"]["test"],
+            "rollbacks": details["numerical_faults"]["rollbacks"],
             "reason": details["reason"] if state == status.state else "",  # It applies only to the logged state.
             "started": view.history.started,
             "training_started": view.history.training_started,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from reknit.events import SlotNotFinite, StepNotFinite, WorkerDiverged
@@ -113,13 +114,16 @@ def _describe_divergence(event: WorkerDiverged) -> str:
 
 MAX_SLOTS = 3
 MAX_SAMPLES = 8
+LOGGED_LOSS_HOLD = 3.0  # Seconds. A script may log a non-finite loss for a single step, which it then skips.
 GRADIENT_RELEASE = 10.0  # Seconds without a non-finite gradient after which the alert is cleared.
 
 
 def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
     """Report that the loss is NaN or infinite."""
     status = view.status
-    if status.not_finite >= 0:
+    if status.mode != "ring":
+        yield from _non_finite_logged_loss(view)
+    elif status.not_finite >= 0:
         value = "" if status.loss is None or status.loss == status.loss else " (nan)"
         events = view.incidents.not_finite
         first = events[0] if events is not None and events[0].step <= status.not_finite else None
@@ -128,6 +132,20 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
         where = where if status.saving.finite else f"; {status.saving.non_finite_warning}"
         hint = f"stop the job, and check the samples and the learning rate of that step{where}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
+
+
+def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
+    status = view.status
+    loss = status.reported.metrics.get("loss")
+    if loss is None or math.isfinite(loss.value):
+        return
+    is_rolling_back = any(report.ends_attempt for report in status.numerical_faults.latest.values())
+    is_undone = loss.step is not None and loss.step > (status.reported.step or 0)
+    if not is_rolling_back and not is_undone:
+        where = "" if loss.step is None else f" in step {loss.step + 1}"
+        reason = f"the script has logged a loss of {loss.value}{where}"
+        hint = "check the data and the learning rate"
+        yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint, hold=LOGGED_LOSS_HOLD)
 
 
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:

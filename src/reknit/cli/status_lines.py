@@ -32,6 +32,7 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if world["generation"] or not report["leases"]:
         lines += _progress_lines(report)
     lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
+    lines += [("numerics", line) for line in report["numerical_faults"]["summary"]]
     lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""

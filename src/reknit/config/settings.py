@@ -429,7 +429,7 @@ class NodeSettings:
     )
     health_check: str = _setting(
         "",
-        "Shell command that checks this node when it starts, and after it has caused a failure. If "
+        "Shell command that checks this node when it starts, and after it may have caused a failure or a NaN. If "
         "the command fails, the node is quarantined until the command succeeds, and a spare node takes over.",
         modes=RESTART,
         metavar="COMMAND",

@@ -60,6 +60,7 @@ from reknit.runtime.errors import (
 from reknit.runtime.telemetry import environment
 
 from . import accelerate_config, output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
+from .command_line import repeat_command
 from .control_plane import ControlPlane
 from .host_list_reporter import HostReader
 from .job_name import JobNamer
@@ -73,6 +74,7 @@ from .outcome import (
     local_outcome,
     next_steps,
     nodes_that_may_continue,
+    numerical_fault_advice,
     summarize_outcome,
     verify_ledger,
 )
@@ -665,6 +667,7 @@ class Launch:
         seen, seconds = self._observer, time.monotonic() - self._started
         ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
         summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
+        summary += numerical_fault_advice(seen.status, lambda flags: repeat_command(self._order, flags))
         goodput = goodput_line(seen.timeline, seen.status)
         # People and schedulers look for the cause of a failure at the end of the output.
         for text, color in [*goodput, *summary] if outcome == "failed" else [*summary, *goodput]:

@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import signal
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple
 
 from reknit.bus.bus import Bus
@@ -19,6 +19,7 @@ from reknit.events import (
     Event,
     JobFinished,
     JobSubmitted,
+    StepRanges,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
@@ -232,6 +233,8 @@ class RunSummary:
 def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs. A root cause is listed first."""
     shown = _ring_mode(ending) if ending.status.mode == "ring" else _restart_mode(ending)
+    if ending.outcome != "failed":
+        shown += [(f"  {line}", "yellow") for line in ending.status.numerical_faults.summarize()]
     if warning := ending.status.saving.non_finite_warning:
         shown.append((f"  {warning}", "red"))
     return shown
@@ -278,6 +281,8 @@ def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     restarts = status.world.restarts if status.world is not None else 0
     facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
     facts += [format_count(restarts, "restart")] if restarts else []
+    if rollbacks := status.numerical_faults.rollbacks:
+        facts.append(format_count(rollbacks, "rollback"))
     text = f"{ending.outcome}: {status.job}" + (f" ({', '.join(facts)})" if facts else "")
     saved = _describe_saved_steps(ending)
     if ending.outcome == "completed":
@@ -314,6 +319,24 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     if status.saving.step >= 0 and status.saving.finite and (has_result or outcome == "stopped"):
         commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
+
+
+def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]], str]) -> list[tuple[str, Color]]:
+    """Return the ways to continue a run that a numerical fault has ended. `command` adds flags to the run's command."""
+    fault = None if status.finished is None else status.finished.numerical_fault
+    if fault is None:
+        return []
+    lines = []
+    if fault.skip_steps is not None:
+        steps = str(StepRanges.of([fault.skip_steps]))
+        lines.append(f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`")
+    if fault.good_step:
+        lines.append(f"to resume from the last good state after a correction: `{command({})}`")
+        lines.append(
+            f"to go back further, add --rollback-to with a step from `reknit checkpoints ls --job {status.job}`"
+        )
+    lines.append("if the script handles non-finite values itself, add --on-numerical-fault alert")
+    return [(f"  {line}", "") for line in lines]
 
 
 def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:

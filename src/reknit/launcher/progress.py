@@ -231,6 +231,8 @@ def grace_warning(checkpoint: CheckpointCommitted, grace: float) -> str | None:
 def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Color] | None:
     if isinstance(event, WorkerFailed):
         return (f"root cause: {event.error}{_indented(event.traceback)}", "red") if event.rank >= 0 else None
+    if event.status == "running" and (fault := event.numerical_checks.replay) is not None:
+        return f"{event.reason}; rolling back to step {fault.good_step} and checking each repeated step", "yellow"
     if event.status == "running":
         return event.reason, "yellow" if event.removed else ""
     if event.retry_at is not None:

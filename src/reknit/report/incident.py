@@ -18,7 +18,9 @@ Phase = Literal[
     "repeated_steps",
     "saving",
 ]
-Kind = Literal["start", "end", "failure", "hang", "node lost", "resize", "planned restart", "preemption", "stop"]
+Kind = Literal[
+    "start", "end", "failure", "hang", "node lost", "rollback", "resize", "planned restart", "preemption", "stop"
+]
 
 FAILURES: frozenset[Kind] = frozenset({"failure", "hang", "node lost"})
 

@@ -52,7 +52,7 @@ def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
     if timeline.incident.recovered_at is not None:
         timeline = ring_mode.disrupt(timeline, left_at)
     incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False).enter("startup", at)
-    if incident.kind not in {"start", "stop", "preemption", *FAILURES}:
+    if incident.kind not in {"start", "stop", "preemption", "rollback", *FAILURES}:
         incident = dataclasses.replace(incident, kind="preemption", cause="the job was submitted again", node="")
     timeline = timeline.with_incident(dataclasses.replace(incident, generation=0))
     return dataclasses.replace(timeline, runs=(*timeline.runs, spec.run), ended=None)
@@ -69,10 +69,12 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
     elif not ring_mode.is_paused(timeline):
         timeline = ring_mode.disrupt(timeline, at)
     kind = timeline.incident.kind
-    if event.outcome == "stopped" and kind not in {"start", *FAILURES}:
+    if event.outcome == "stopped" and kind not in {"start", "rollback", *FAILURES}:
         # A preempted run ends only when it is replaced, so the events before that tell more about the cause.
         cause = event.reason if status.stopping else timeline.incident.cause or event.reason
         timeline = timeline.amend(kind="stop" if status.stopping else "preemption", cause=cause, node="")
+    elif event.numerical_fault is not None:
+        timeline = timeline.amend(kind="failure", cause=event.reason, node="")  # The data may be the cause.
     elif event.outcome == "failed" and kind in ("start", "end"):
         worker = status.workers.get(event.root_worker)
         timeline = timeline.begin("failure", at, at) if kind == "start" else timeline

@@ -7,13 +7,16 @@ import dataclasses
 from reknit.events import (
     CheckpointCommitted,
     Event,
+    HistoryChanged,
     MilestoneReached,
+    NumericalFaultReported,
     ResumeChecked,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
     WorldChanged,
 )
+from reknit.run.numerical_faults import describe_report
 from reknit.status.status import Status
 
 from .incident import FAILURES, Kind
@@ -39,6 +42,10 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
             timeline = _milestone(timeline, attempt, event, at)
         case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = timeline.amend(_recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps)
+        case NumericalFaultReported(run=status.run, generation=attempt.generation):
+            timeline = _numerical_fault(timeline, attempt, event, at)
+        case HistoryChanged(run=status.run, generation=attempt.generation):
+            timeline = _history_changed(timeline, attempt, event, at)
         case CheckpointCommitted() if attempt.saving_in_recovery is not None:
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
     return timeline
@@ -98,7 +105,8 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
         timeline.attempt, running=timeline.attempt.running - {(event.worker, event.incarnation)}
     )
     timeline, known = dataclasses.replace(timeline, attempt=attempt), timeline.incident.last_step
-    if not event.expected and timeline.incident.kind not in FAILURES:  # `worker.failed` will name the root cause.
+    if not event.expected and timeline.incident.kind not in {"rollback", *FAILURES}:
+        # `worker.failed` will name the root cause.
         timeline = timeline.amend(kind="failure", cause=f"{event.worker} has exited", node=event.node)
     if event.idle_seconds is not None and (known is None or event.last_step > known):
         timeline = _last_step(timeline, attempt, event, at - event.idle_seconds)
@@ -132,6 +140,27 @@ def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float
     kind: Kind = "node lost" if (event.worker, event.incarnation) in attempt.running else "failure"
     timeline = timeline.amend(kind=kind, cause=event.error, node=node)
     return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
+
+
+def _numerical_fault(timeline: Timeline, attempt: Attempt, report: NumericalFaultReported, at: float) -> Timeline:
+    """Start the incident of a rollback, or add the result of its replay."""
+    details = {"cause": describe_report(report), "node": report.fault.node or ""}
+    if report.ends_attempt:
+        timeline = disrupt(timeline, at)
+        return timeline if timeline.incident.kind == "rollback" else timeline.amend(-1, kind="rollback", **details)
+    is_result = report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
+    return timeline.amend(_recovery(attempt), **details) if is_result else timeline
+
+
+def _history_changed(timeline: Timeline, attempt: Attempt, event: HistoryChanged, at: float) -> Timeline:
+    """Show an operator's rollback, without hiding a failure or a stop that has preceded it."""
+    if (step := event.request.rollback_to) is None:
+        return timeline
+    cause = f"an operator rolled back from step {event.previous_step} to step {step}"
+    if attempt.disrupted or timeline.incident.kind in {"planned restart", "preemption"}:
+        return timeline.amend(_recovery(attempt), kind="rollback", cause=cause, node="")
+    timeline = timeline.begin("rollback", at, at, cause=cause)
+    return timeline.with_incident(timeline.incident.enter("restoring", at))
 
 
 def _milestone(timeline: Timeline, attempt: Attempt, event: MilestoneReached, at: float) -> Timeline:

@@ -11,9 +11,12 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    NumericalFaultReported,
     RunRemembered,
     WorldChanged,
 )
+
+from .numerical_faults import checks_after
 
 
 def remember(memory: RunRemembered, event: Event) -> RunRemembered:
@@ -24,6 +27,9 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
             return replace(memory, spec=event, checkpoint=inherited)
         case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
             return replace(memory, world=event) if event.generation > generation_of(memory) else memory
+        case NumericalFaultReported(run=memory.spec.run) if memory.world and event.generation == generation_of(memory):
+            checks = checks_after(memory.world.numerical_checks, event)
+            memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
         case CheckpointCommitted():
             return replace(memory, checkpoint=event)
         case JobScaled() | HostsListed() | JobStopRequested():

@@ -213,6 +213,34 @@ class AlertType(enum.Enum):
         description="The loss is NaN or infinite.",
         action="Stop the job, and check the learning rate and the samples that the alert names.",
     )
+    NON_FINITE_STATE = AlertDefinition(
+        name="non-finite-values",
+        variant="state",
+        severity="critical",
+        description="A tensor in `reknit.State` became NaN or infinite, and a rollback is disabled or did not help.",
+        action="Check the data, the model and the hardware. Continue with `--skip-steps` or `--rollback-to`.",
+    )
+    TRANSIENT_FAULT = AlertDefinition(
+        name="transient-fault",
+        severity="warning",
+        description="Since the latest restart, a replay has corrected non-finite values or replicas that differed.",
+        action="The result is not affected. If this recurs, test the hardware, starting with any node that is named.",
+    )
+    REPLICAS_DIFFER = AlertDefinition(
+        name="worker-diverged",
+        variant="replicas",
+        severity="warning",
+        description="In restart mode, the DDP replicas differ, and a rollback is disabled or did not help.",
+        action="Unless the script intends this, as in local SGD, look for an update that depends on the rank.",
+    )
+    REPLICA_OUTLIER = AlertDefinition(
+        name="worker-diverged",
+        variant="outlier",
+        severity="critical",
+        description="In restart mode, one DDP replica differs from an agreeing majority, and a rollback is disabled or "
+        "did not help.",
+        action="Unless the script treats that rank differently, drain its node and roll back to an earlier checkpoint.",
+    )
     WORKER_DIVERGED = AlertDefinition(
         name="worker-diverged",
         severity="warning",

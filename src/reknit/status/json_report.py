@@ -56,6 +56,10 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "root_worker": end.root_worker if end else "",
         "failure": _failure(status),
         "resume": _resume(status),
+        "numerical_faults": {
+            "rollbacks": status.numerical_faults.rollbacks,
+            "summary": status.numerical_faults.summarize(),
+        },
         "state_hash": end.state_hash if end else "",
         "progress": _progress(status, now),
         "world": {

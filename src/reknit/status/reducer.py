@@ -32,6 +32,7 @@ from reknit.events import (
     NodeQuarantined,
     NodeReady,
     NodeUnhealthy,
+    NumericalFaultReported,
     ReductionSelected,
     ReductionServerJoined,
     ReductionServerLeft,
@@ -114,6 +115,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return change(status, failure=event, restarted_in=0)
         case WorkerFailed() if event.rank >= 0:
             return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
+        case NumericalFaultReported(run=status.run):
+            return change(status, numerical_faults=status.numerical_faults.after(event))
         case ResumeChecked() if event.run == status.run:
             return _resume_checked(status, event)
         case WorldChanged():

@@ -40,6 +40,8 @@ from reknit.run import lifecycle
 from reknit.runtime.formatting import format_names
 from reknit.sampling.sample_order import known_schedule
 
+from .numerical_faults import NumericalFaults
+
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
 SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
 MAX_MEMBERSHIP_RECORDS = 200
@@ -170,6 +172,7 @@ class Status:
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
     resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
     unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.
+    numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # Monotonic time of the latest membership change.

@@ -34,3 +34,25 @@ def test_spare_replaces_unhealthy_node_with_the_weights_of_torchrun(sandbox: San
     assert "resume verified" in nodes[0].shown
     assert result_line(nodes[0].out) == result_line(expected.out)
     sandbox.assert_no_processes()
+
+
+def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_nan(sandbox: Sandbox) -> None:
+    def node(name: str, **fault: str) -> Command:
+        flags = "--job=checked", "--nnodes=2", f"--node={name}", f"--health-check={CHECK.format(node=name)}"
+        return start(
+            sandbox, [*REKNIT, "run", "--max-restarts=0", *flags], "state_on_device", "", DEVICE="cpu", **fault
+        )
+
+    expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
+    nodes = [node("a")]
+    wait_for_worker_process(sandbox, "checked", "a-0")
+    events = JobEvents(sandbox, "checked", follow=True)
+    nodes.append(node("b", NAN_AT="10", NAN_MARKER="broken-b"))
+    assert events.wait_for("job.numerical_fault", outcome="recurred")["fault"]["step"] == 11
+    events.wait_for("node.unhealthy", node="b")
+    nodes.append(node("c"))
+    assert [one.wait() for one in nodes] == [0, 0, 0], [one.shown for one in nodes]
+    assert result_line(nodes[0].out) == result_line(expected.out)
+    assert (sandbox.directory / "checks-a").read_text() == "\n\n"
+    assert not (sandbox.directory / "saved-by-handler").exists()
+    sandbox.assert_no_processes()

@@ -2,6 +2,7 @@
 
 If KILL_AT is set, rank 1 dies once in that step as soon as the file `kill` exists, and the script ends only when the
 file `finish` exists. Each rank prints what its process had loaded before the script began.
+If NAN_AT is set, the loss of that step is NaN, and the rank creates the file that NAN_MARKER names.
 """
 import hashlib, os, signal, sys, time
 from pathlib import Path
@@ -36,7 +37,12 @@ if "WITHOUT_STATE" not in os.environ:
     steps = reknit.State(model=model, optimizer=optimizer, snapshot_every=2).loop(steps)
 for step in steps:
     optimizer.zero_grad()
-    model(torch.randn(8, 64, device=device)).square().mean().backward()
+    loss = model(torch.randn(8, 64, device=device)).square().mean()
+    if str(step) == os.environ.get("NAN_AT"):
+        Path(os.environ["NAN_MARKER"]).touch()
+        signal.signal(signal.SIGTERM, lambda *_: Path("saved-by-handler").touch())
+        loss = loss * torch.nan
+    loss.backward()
     if (str(step), dist.get_rank()) == (os.environ.get("KILL_AT"), 1) and not Path("killed").exists():
         wait_for("kill")
         Path("killed").touch()

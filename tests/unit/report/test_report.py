@@ -13,11 +13,16 @@ from reknit.events import (
     Continuation,
     Event,
     Evidence,
+    HistoryChanged,
+    HistoryRequest,
     JobFinished,
     JobSubmitted,
     Member,
     MilestoneReached,
+    NumericalFault,
+    NumericalFaultReported,
     ResumeChecked,
+    StepRanges,
     StepsCommitted,
     WorkerExited,
     WorkerFailed,
@@ -231,3 +236,36 @@ def test_report_says_that_it_is_incomplete_in_a_new_event_log() -> None:
     report = summarize(reducer.apply_event(Timeline(), spec, status, 1000), status)
     assert report["has_lost_events"]
     assert "incomplete" in report["advice"][0]
+
+
+def test_rollback_is_one_incident_with_the_result_of_its_replay() -> None:
+    job = training_job()
+    fault = NumericalFault("replicas-differ", 100, 90, "model.bias", rank=1, node="b")
+    job.at(119, NumericalFaultReported("first", job.generation, "detected", fault))
+    job.world(119, "", planned=True)
+    job.exit(120, "b", 100, 1, code=-9, expected=True)
+    job.exit(120, "a", 100, 1, code=1)
+    job.start(121, setup=(122, 0), restore=(123, 90), first_step=(124, 91), repeated_steps=(133, 100))
+    job.at(133, NumericalFaultReported("first", job.generation, "transient", fault))
+    (incident,) = job.report(now=200)["incidents"]
+    assert [incident[key] for key in ("kind", "node", "repeated_steps", "seconds")] == ["rollback", "b", 10, 14]
+    assert "transient" in incident["cause"]
+
+
+@pytest.mark.parametrize(("outcome", "earlier"), [(None, []), ("failed", ["failure"]), ("completed", [])])
+def test_rollback_by_an_operator_is_an_incident(outcome: str | None, earlier: list[str]) -> None:
+    job = training_job()
+    if outcome is None:
+        job.world(119, "", planned=True)
+    for node in "ab":
+        job.exit(120, node, 100, 1, expected=True)
+    if outcome is not None:
+        job.at(120, JobFinished("first", outcome))
+        job.submit(125, "second", first_run="first")
+    job.start(130, setup=(131, 0))
+    job.at(132, HistoryChanged(job.run, job.generation, HistoryRequest("id", rollback_to=40), StepRanges(), 100))
+    job.at(133, MilestoneReached(job.run, job.generation, "restore", 40))
+    job.at(134, MilestoneReached(job.run, job.generation, "first_step", 41))
+    incidents = job.report(now=200)["incidents"]
+    assert [incident["kind"] for incident in incidents] == [*earlier, "rollback"]
+    assert sum(incident["seconds"] for incident in incidents) == pytest.approx(14)

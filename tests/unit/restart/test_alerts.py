@@ -10,12 +10,18 @@ from reknit.cli import status_lines
 from reknit.events import (
     AgentJoined,
     Alert,
+    FaultKind,
+    FaultOutcome,
     JobFinished,
     JobSubmitted,
+    LoggedValue,
     Member,
     NodeHeartbeat,
+    NodeProgress,
     NodeReady,
     NodeUnhealthy,
+    NumericalFault,
+    NumericalFaultReported,
     ResumeChecked,
     Stall,
     WorkerFailed,
@@ -215,3 +221,39 @@ def test_unattributed_failure_names_no_worker() -> None:
     assert [alert.subject for alert in job.raised("worker-failed")] == [job.state.job]
     failure = report(job.state.status)["failure"]
     assert (failure["worker"], failure["rank"]) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcome", "node", "expected"),
+    [
+        ("non-finite", "transient", None, ("transient-fault", "warning")),
+        ("non-finite", "ignored", None, ("non-finite-values", "critical")),
+        ("replicas-differ", "transient", "a", ("transient-fault", "warning")),
+        ("replicas-differ", "recurred", None, ("worker-diverged", "warning")),
+        ("replicas-differ", "recurred", "a", ("worker-diverged", "critical")),
+    ],
+)
+def test_numerical_fault_raises_one_alert(
+    kind: FaultKind, outcome: FaultOutcome, node: str | None, expected: tuple[str, str]
+) -> None:
+    job = Job()
+    fault = NumericalFault(kind, 121, 100, "model.bias", node=node)
+    for reported in ("detected", outcome):
+        job.publish(*[NumericalFaultReported("r", job.generation, reported, fault)] * 2)
+        job.tick(1.0)
+        job.start(planned=True)
+    (alert,) = (alert for alert in job.events(Alert) if alert.state == "raised")
+    assert (alert.alert, alert.severity, alert.subject) == (*expected, node or job.state.job)
+    assert "after step 121" in dict(status_lines.summary_lines(report(job.state.status)))["numerics"]
+    assert "(1 rollback)" in job.complete()[0]
+
+
+@pytest.mark.parametrize(("bad_steps", "alerts"), [(1, 0), (6, 1)])
+def test_logged_loss_raises_an_alert_when_it_stays_non_finite(bad_steps: int, alerts: int) -> None:
+    job = Job()
+    ranks = (WorkerHeartbeat("a-0", job.incarnation, 0, 0, 0),)
+    for step in range(8):
+        loss = LoggedValue(float("nan") if step < bad_steps else 1.0, step)
+        job.heartbeat(NodeHeartbeat(node="a", ranks=ranks, progress=NodeProgress(step, metrics={"loss": loss})))
+        job.tick(1.0)
+    assert len(job.raised("non-finite-values")) == alerts

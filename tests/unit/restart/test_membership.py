@@ -11,6 +11,9 @@ import pytest
 from reknit.events import (
     AgentJoined,
     AgentLeft,
+    Continuation,
+    FaultKind,
+    FaultOutcome,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -19,7 +22,11 @@ from reknit.events import (
     NodeQuarantined,
     NodeReady,
     NodeUnhealthy,
+    NumericalChecks,
+    NumericalFault,
+    NumericalFaultReported,
     RankError,
+    RunRemembered,
     Stall,
     WorkerExited,
     WorkerFailed,
@@ -29,10 +36,12 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run.hangs import find_hang
+from reknit.run.memory import remember
 from reknit.service_runner.service import Decision, Disconnected, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.missing_nodes import RETURN_TIMEOUT
 from reknit.services.membership.progress import PROGRESS_SECONDS
+from reknit.services.membership.rollbacks import MAX_ROLLBACKS_WITHOUT_PROGRESS
 from reknit.services.membership.state import MembershipState
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
 from support.services.reducer_harness import ReducerHarness
@@ -886,3 +895,123 @@ def test_communication_error_of_one_rank_identifies_a_node_only_if_there_is_no_o
     cluster = Cluster(nodes)
     cluster.fail(0, 1, RankError(summary=summary, traceback="", origin="nccl", communication=True))
     assert cluster.failures[0].unattributed == (nodes == "ab")
+
+
+NAN = NumericalFault("non-finite", step=121, good_step=100, tensor="model.bias")
+FLIP = NumericalFault("replicas-differ", step=121, good_step=100, tensor="model.bias", rank=2, node="b")
+
+
+def report_fault(cluster: Cluster, outcome: FaultOutcome, fault: NumericalFault = NAN) -> None:
+    report = NumericalFaultReported("r", cluster.attempts[-1].generation, outcome, fault)
+    cluster.desk.publish(report, report)
+    cluster.wait(0.25)
+
+
+def roll_back(cluster: Cluster, outcome: FaultOutcome = "detected", fault: NumericalFault = NAN) -> None:
+    report_fault(cluster, outcome, fault)
+    assert cluster.world.status == "paused"
+    cluster.stop_others()
+    cluster.ready("ab")
+
+
+def cluster_with_health_checks() -> Cluster:
+    cluster = Cluster("", min_nodes=2, max_nodes=2)
+    cluster.checked = dict.fromkeys("abc", 0)
+    cluster.join("ab")
+    cluster.join("c")
+    return cluster
+
+
+def pass_health_check(cluster: Cluster, node: str) -> None:
+    cluster.checked[node] = cluster.attempts[-1].generation
+    cluster.ready(node)
+
+
+def test_rollback_is_not_a_failure_when_ranks_fail_before_and_after_the_report() -> None:
+    cluster = Cluster("ab", max_restarts=0, stop_on_repeat=False)
+    cluster.exit(3, 1, VALUE_ERROR)
+    report_fault(cluster, "detected")
+    cluster.exit(2, 1, PEER_LOST)
+    cluster.stop_others(2, 3)
+    cluster.ready("ab")
+    assert (cluster.failures, cluster.end, cluster.world.restarts) == ([], None, 0)
+    assert cluster.attempts[1].numerical_checks.replay == NAN
+
+
+def test_replay_survives_a_lost_node_and_a_failure_until_it_has_a_result() -> None:
+    cluster = Cluster("ab")
+    report_fault(cluster, "detected")
+    cluster.alive.remove("b")
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    cluster.join("c")
+    cluster.desk.publish(AgentLeft(node="b"))
+    cluster.wait(5)
+    cluster.fail(0, -9, None)
+    report_fault(cluster, "transient")
+    cluster.fail(0, -9, None)
+    assert cluster.layout == "aacc"
+    assert [world.numerical_checks.replay for world in cluster.attempts] == [None, NAN, NAN, None]
+
+
+def test_stop_during_a_rollback_stops_the_run() -> None:
+    cluster = Cluster("ab")
+    cluster.desk.publish(JobStopRequested())
+    roll_back(cluster)
+    assert (cluster.end.outcome, len(cluster.attempts)) == ("stopped", 1)
+
+
+def test_replay_survives_the_loss_of_the_event_log() -> None:
+    old = Cluster("ab")
+    memory = RunRemembered(old.desk.events(JobSubmitted)[0], old.world)
+    memory = remember(memory, NumericalFaultReported("r", old.world.generation, "detected", NAN))
+    cluster = Cluster("", min_nodes=2, max_nodes=2, continuation=Continuation(generation_base=1000))
+    cluster.desk.publish(memory.world)
+    cluster.join("ab")
+    cluster.wait(5)
+    assert cluster.attempts[1].numerical_checks.replay == NAN
+
+
+def test_replay_waits_for_the_health_check_of_the_named_node() -> None:
+    cluster = cluster_with_health_checks()
+    roll_back(cluster, fault=FLIP)
+    cluster.wait(10)
+    assert len(cluster.attempts) == 1
+    pass_health_check(cluster, "b")
+    report_fault(cluster, "recurred", FLIP)
+    assert cluster.world is cluster.attempts[1]
+    cluster.fail(2)
+    pass_health_check(cluster, "b")
+    assert cluster.attempts[2].numerical_checks == NumericalChecks(compare_replicas=False)
+
+
+@pytest.mark.parametrize("check", ["passes", "fails", "is lost"])
+def test_recurring_nan_fails_the_run_unless_a_health_check_removes_a_node(check: str) -> None:
+    cluster = cluster_with_health_checks()
+    roll_back(cluster)
+    roll_back(cluster, "recurred")
+    pass_health_check(cluster, "a")
+    cluster.wait(10)
+    assert (cluster.end, len(cluster.attempts)) == (None, 2)
+    if check == "passes":
+        pass_health_check(cluster, "b")
+    elif check == "fails":
+        cluster.desk.publish(NodeUnhealthy(node="b", run="r", error="exited with code 1"))
+    else:
+        cluster.alive.remove("b")
+    cluster.wait(20)
+    if check == "fails":
+        assert (cluster.end, cluster.layout, cluster.world.numerical_checks.replay) == (None, "aacc", NAN)
+    else:
+        assert (cluster.end.outcome, cluster.end.numerical_fault, cluster.failures) == ("failed", NAN, [])
+
+
+@pytest.mark.parametrize("kind", ["non-finite", "replicas-differ"])
+@pytest.mark.parametrize("progress", [0, 1])
+def test_rollbacks_are_limited_only_without_progress(kind: FaultKind, progress: int) -> None:
+    cluster = Cluster("ab")
+    for count in range(MAX_ROLLBACKS_WITHOUT_PROGRESS + 1):
+        assert cluster.end is None
+        roll_back(cluster, fault=NumericalFault(kind, 121, 100 + count * progress, "model.bias"))
+    assert (cluster.end is None) == (progress > 0 or kind == "replicas-differ")
+    assert cluster.world.numerical_checks.compare_replicas == (progress > 0 or kind == "non-finite")

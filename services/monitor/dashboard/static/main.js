@@ -37,6 +37,7 @@ function stats() {
     ["collectives/s", progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
     ["snapshot", progress.snapshot_step === undefined ? "" : `step ${number(progress.snapshot_step)}`],
     ["restarts", number(world.restarts)],
+    ["rollbacks", job.rollbacks ? number(job.rollbacks) : ""],
     ["resume", ...(resume ? [resume.verdict, `after step ${number(resume.step)}`] : [""])],
   ] : [
     ...leases.map(lease => [`shards: ${lease.lease}`, number(lease.done), `of ${number(lease.shards)}` +
@@ -74,5 +75,5 @@ $("jobs").addEventListener("change", event => {
 on(["state", "reason", "job"], header);
 on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
 on(["jobs", "job"], jobs);
-on(["progress", "world", "live", "latest", "leases", "resume"], stats);
+on(["progress", "world", "live", "latest", "leases", "resume", "rollbacks"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

@@ -1,0 +1,36 @@
+"""Derives the `reknit run` commands that the launcher suggests from the command that started it."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+
+from reknit.config.settings import masked
+
+from .run_spec import LaunchSpec
+
+_REPLACED_FLAGS = frozenset({"--job", "-j", "--resume", "--rollback-to", "--skip-steps"})
+"""The flags that have selected the starting point of the current run, which a later run must not select again."""
+
+
+def repeat_command(order: LaunchSpec, flags: Mapping[str, str]) -> str:
+    """Return a shell command that resumes this launcher's job with additional flags."""
+    script = (order.script, *order.spec.args)
+    return format_command(sys.argv[2 : -len(script)], {"--job": order.job, **flags}, script)
+
+
+def format_command(options: Sequence[str], flags: Mapping[str, str], script: Sequence[str]) -> str:
+    """Return a `reknit run` command with new `flags`, the `options` that still apply, and a script with arguments."""
+    words = ["reknit", "run", *(word for pair in flags.items() for word in pair)]
+    remaining = iter(options)
+    for option in remaining:
+        flag, separator, value = option.partition("=")
+        if flag.replace("_", "-") not in {*_REPLACED_FLAGS, *flags, "--nats"}:
+            words.append(option)
+            continue
+        if not separator:
+            value = next(remaining, "")
+        if flag == "--nats":
+            words += [flag, masked("nats", value)]
+    return shlex.join([*words, *script])
