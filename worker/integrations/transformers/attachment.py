@@ -174,6 +174,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._handle.declare(**items)
         for name in items:
             self._handle.skip_restore_check(name)  # They need not load all that they save, for example after a resize.
+        self._handle.skip_restore_check("trainer")  # It also saves arguments, which may change between runs.
 
     def _warn(self, reason: str) -> None:
         if reason not in self._warnings:
