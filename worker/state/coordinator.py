@@ -16,7 +16,7 @@ import msgspec
 
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.run.grace import pending_checkpoint_timeout
+from reknit.run.grace import accumulation_timeout, pending_checkpoint_timeout
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, UsageError
 from reknit.runtime.formatting import format_count
@@ -26,6 +26,7 @@ from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 
 from . import schedule
+from .accumulation_wait import AccumulationWait
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
 from .ddp.bucket_order import BucketOrders
@@ -39,6 +40,7 @@ from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
 from .milestones import Milestones
+from .optimizer_steps import OptimizerSteps
 from .options import Options
 from .restore_order import restore_order
 from .saved import SavedState, Source
@@ -115,6 +117,9 @@ class Coordinator:
         self._snapshot_seconds = 0.0
         self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
+        self.optimizer_steps = OptimizerSteps()
+        self._accumulation_wait = AccumulationWait()
+        self._is_accumulating = False  # On any rank, at the latest coordination point.
         self._idle_since: float | None = None
         self._idle_seconds = 0.0  # For how long the accelerator is idle between a recorded step and the next step.
         self.keep_best = KeepBest(self._context.keep_best, self.group)
@@ -167,6 +172,7 @@ class Coordinator:
         self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
         self._snapshot_durations.clear()
+        self._accumulation_wait = AccumulationWait()
         self._snapshot_seconds = 0.0
         self._memory.replication_seconds = 0.0
         self._next_coordination = 0
@@ -284,11 +290,22 @@ class Coordinator:
                 self._queue.poll()
         self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
 
+    @property
+    def step(self) -> int:
+        """The number of steps that the host has launched, including those before the latest restart."""
+        return self._step
+
+    def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
+        """Save before an epoch's first batch if a save is waiting, since an accumulation may end with the epoch."""
+        if self._accumulation_wait.is_waiting and not self._stopped:
+            self._meet(locate, self._measure_at_boundary(resumable=resumable))
+
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
         if self._idle_since is not None and self._step != self._snapshot_step:  # A snapshot has its own budget.
             self._idle_seconds = time.monotonic() - self._idle_since
         self._idle_since = None
+        self.optimizer_steps.observe(self._items, self._step)
         if not self._stopped and self._is_recorded(self._step + 1):
             self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
             self._check.record_batch(item)
@@ -470,6 +487,12 @@ class Coordinator:
 
     def _resume(self, saved: SavedState) -> None:
         saved.check_world_size()
+        if saved.resized and saved.header.inside_accumulation:
+            self.group.report(
+                f"warning: step {saved.step} was saved inside a gradient accumulation, so at the new world size the "
+                "next optimizer step may omit samples or weight them wrongly; for an exact update, resume from this "
+                f"step with {format_count(saved.world_size, 'rank')}"
+            )
         self._start_at(saved.step)
 
     def _start_at(self, step: int) -> None:
@@ -540,7 +563,7 @@ class Coordinator:
                 elif isinstance(message, agent_channel.EventLogReplaced):
                     self._checkpoints.event_log = message.event_log
 
-    def _measure(self, *, postpone: bool) -> schedule.Measurements:
+    def _measure(self, *, postpone: bool, has_unreduced_gradients: bool = False) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         self._checkpoints.continue_training()
         self._queue.use(self._items.accelerator())
@@ -553,10 +576,11 @@ class Coordinator:
                 self._servers.pool.on_event(change.event)
         self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
         now = time.monotonic()
+        accumulating = has_unreduced_gradients or self.optimizer_steps.is_accumulating(self._items, self._step)
         ours = schedule.Measurements(
             step=self._step,
             negated_step=-self._step,
-            postpone=postpone,
+            postpone=postpone or has_unreduced_gradients,
             stop_requested=self._stop is not None,
             writing=self._checkpoints.is_writing(),
             step_seconds=self._timer.measure(now, completed=self._completed_step),
@@ -574,8 +598,13 @@ class Coordinator:
             saver_running=self._saver == "running",
             saver_succeeded=self._saver == "succeeded",
             has_accelerator=self._queue.device is not None,
+            accumulating=accumulating,
+            update_step=self.optimizer_steps.update_step,
+            update_interval=self.optimizer_steps.longest_interval,
+            negated_stop_timeout=-self._stop_timeout(now),
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
+        self._is_accumulating = bool(measured.accumulating)
         if measured.step != -measured.negated_step:
             raise UsageError(
                 f"the ranks have completed between {-measured.negated_step:.0f} and {measured.step:.0f} iterations "
@@ -586,7 +615,24 @@ class Coordinator:
 
     def _measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
         postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
-        return self._measure(postpone=postpone or not resumable or self._items.has_unreduced_gradients())
+        return self._measure(
+            postpone=postpone or not resumable, has_unreduced_gradients=self._items.has_unreduced_gradients()
+        )
+
+    def _stop_timeout(self, now: float) -> float:
+        if self._stop is None:
+            return accumulation_timeout(self._context.grace, None)
+        return accumulation_timeout(self._stop.deadline - now, self._stop.checkpoint_seconds)
+
+    def _plan(self, measured: schedule.Measurements) -> schedule.Plan:
+        return schedule.plan(
+            self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
+        )
+
+    def _postpone_in_accumulation(self, measured: schedule.Measurements) -> schedule.Measurements:
+        unrestricted = self._plan(dataclasses.replace(measured, postpone=False))
+        is_due = unrestricted.snapshot or self._check.is_test_due(self._step)
+        return dataclasses.replace(measured, postpone=self._accumulation_wait.postpones(measured, is_due=is_due))
 
     def _meet(self, locate: Locate, measured: schedule.Measurements) -> None:
         if measured.mismatch:
@@ -595,9 +641,8 @@ class Coordinator:
             self._servers.agree()
         with self._step_counter.saving():
             measured = self._advance_checkpoints(measured)
-        plan = schedule.plan(
-            self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
-        )
+        measured = self._postpone_in_accumulation(measured)
+        plan = self._plan(measured)
         self._digest_interval = plan.digest_interval
         self._has_accelerator = bool(measured.has_accelerator)
         starts_test = self._check.is_test_due(self._step) and not measured.postpone
@@ -675,6 +720,7 @@ class Coordinator:
             rank=self.group.rank,
             world_size=self.group.size,
             seconds_since_previous=start_time - self._snapshot_at,
+            inside_accumulation=self._is_accumulating,
             planned=planned,
             loop_ended=is_result and not planned,
             is_result=is_result,

@@ -56,6 +56,10 @@ class Measurements:
     saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.
     saver_succeeded: float = 0.0  # They have done so.
     has_accelerator: float = 0.0
+    accumulating: float = 0.0  # A rank has gradients that its optimizer has not applied yet.
+    update_step: float = 0.0  # The step in which an optimizer last stepped.
+    update_interval: float = 1.0  # The highest number of steps between two steps of one optimizer.
+    negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
 
 
 @dataclasses.dataclass(slots=True)

@@ -7,6 +7,13 @@ _SAVER_STARTUP = 2.0
 _SAVER_DELAY = 5.0  # The ranks notice a request to stop within about one second plus one step.
 _MAX_SAVER_DELAY = 1 / 6  # The fraction of a short grace period that replaces that delay.
 _BLIND_WAIT = 0.1  # The fraction of the spare time that is spent on a checkpoint of unknown duration.
+_ACCUMULATION_WAIT = 1 / 3  # The fraction of the spare time that is spent on completing a gradient accumulation.
+
+
+def accumulation_timeout(remaining: float, checkpoint_seconds: float | None) -> float:
+    """Return how long the ranks may train toward their next optimizer step, given the rest of the grace period."""
+    spare = remaining - _SAFETY_FACTOR * (checkpoint_seconds or 0.0) - _SAVER_STARTUP
+    return _ACCUMULATION_WAIT * max(0.0, spare)
 
 
 def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:

@@ -75,8 +75,8 @@ def test_ddp_result_is_bitwise_identical_after_kills(sandbox: Sandbox, ddp_under
     assert result(node) == ddp_under_torchrun["state_training"].result
     assert "verified" in node.shown
     assert "differs" not in node.shown
-    assert len(steps(sandbox)) <= 24 + 3 * 2
-    assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 3), "skipped batches were loaded"
+    assert len(steps(sandbox)) <= 24 + 2 + 3 + 3, "a kill repeats only its own accumulation"
+    assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 4), "skipped batches were loaded"
     assert_checkpoint_has_final_weights(sandbox, 24)
     sandbox.call("checkpoints", "verify", "--job", JOB)
     sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors")
@@ -129,7 +129,7 @@ def test_code_between_loops_computes_same_values_after_restart(sandbox: Sandbox)
 
 
 def test_fsdp_resumes_from_other_node_when_node_is_lost(sandbox: Sandbox, fsdp_under_torchrun: Outcome) -> None:
-    """The snapshots of steps 4 and 8 hold gradients that are being accumulated."""
+    """The snapshots that are due after steps 4 and 8 wait for the optimizer steps in steps 6 and 9."""
 
     def node(name: str) -> Command:
         return start(sandbox, "--nnodes=2", "--node", name, FAULTS="1:11:pause", SNAPSHOT_EVERY="4", **FSDP)

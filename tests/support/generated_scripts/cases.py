@@ -92,6 +92,11 @@ class Case:
         return self.interruption in ("sigterm_one", "sigterm_all", "stop")
 
     @property
+    def may_precede_first_snapshot(self) -> bool:
+        """The first snapshot waits for an optimizer step, and another rank may still be writing it in the next step."""
+        return self.accumulation == "across_steps_no_sync" and self.step <= ACCUMULATE + 1
+
+    @property
     def saves_before_stopping(self) -> bool:
         """`State` cannot save after a `break`, which it cannot distinguish from an exception on a single rank."""
         return self.is_graceful and not (self.moment == "last_step" and self.loop in ("break", "prefetch"))

@@ -66,7 +66,7 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
         assert steps == list(range(1, case.last_step + 1)), f"a graceful stop must not repeat steps\n{shown}"
     if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown
-    else:
+    elif case.is_graceful or not case.may_precede_first_snapshot:
         assert "resuming after step" in shown, shown
         assert steps.count(1) == 1, f"training started again\n{shown}"
     sandbox.assert_no_processes()

@@ -33,6 +33,7 @@ from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state
 from .pipeline_state import Histories
+from .skipped_steps import SkippedSteps, count_iteration
 from .worker_loaders import WorkerLoaders
 
 END = object()
@@ -98,6 +99,11 @@ class Loop:
     inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
     """For each inner loop that started in the current iteration, the state at the time it exited."""
 
+    @property
+    def remaining(self) -> int | None:
+        """The number of iterations that have not started, if the length is known."""
+        return None if self.total is None else self.total - self.frame.started
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Resume:
@@ -162,6 +168,7 @@ class Loops:
                 "warning: State has an optimizer of Accelerate but not the Accelerator, so the accumulation counter, "
                 "the gradient scaler and the epochs of the loaders would be lost; add accelerator=accelerator"
             )
+        self.skipped_steps = SkippedSteps(coordinator)
         self._saved = coordinator.start_training(items, options)
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
@@ -173,6 +180,7 @@ class Loops:
             self._values = Restorer(items, self._saved).decode(description.items[LOOPS][1])
             if not self.is_skipped:
                 self._changes.compare_sources(self._values.get("script"))
+                self.skipped_steps.resume(self._values.get("skips"))
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
@@ -328,15 +336,27 @@ class Loops:
         """Return whether a resume could enter the current iterations of the enclosing loops again."""
         return all(outer.at_iteration is not None for outer in self._open[:-1])
 
+    def _can_resume_before_first_item(self, loop: Loop) -> bool:
+        # Until a stream has produced an item, its position may still be the end of the previous epoch.
+        has_stale_position = skipping.saves_position(loop.iterable) and not skipping.is_indexed(loop.iterable)
+        return not has_stale_position and self._can_return()
+
     def _siblings(self, depth: int) -> list[_Moment | None]:
         return self._open[depth - 1].inner_loops if depth else []
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
+        iterations = self.skipped_steps.iterations(one.frame.ordinal for one in self._open)
+        if loop.frame.started and iterations["steps"]:
+            self.skipped_steps.warn_if_none_runs(loop.remaining)
+        elif iterations["steps"]:
+            self._coordinator.inner_loop_starts(self._locate, resumable=self._can_resume_before_first_item(loop))
         while (item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)) is not END:
             self.start_step()
             self._has_raised = False
-            yield item
+            skips = self._saved is None and self.skipped_steps.skips(iterations, loop.iterable)
+            if not skips:
+                yield item
             if loop not in self._open:
                 raise UsageError(
                     "two state.loop() iterators are interleaved, but they must be nested or consecutive",
@@ -347,12 +367,15 @@ class Loops:
                 break
             # The code after a loop may use the variables of its last iteration, so one iteration must remain.
             last = loop.total == loop.frame.started
+            count_iteration(iterations, is_step=not loop.inner_loops)
             if loop.inner_loops:
                 self._coordinator.outer_iteration_completed(self._locate, resumable=not last and self._can_return())
             else:
-                self.complete_step(first=first, resumable=not last or loop.total == 1)
+                self.skipped_steps.warn_if_missed()
+                is_last_to_run = last or self.skipped_steps.covers_rest(loop.remaining)
+                self.complete_step(first=first or skips, resumable=not is_last_to_run or loop.total == 1)
             steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
-            first = False
+            first = skips  # The duration of a skipped step must not determine the next coordination point.
         if self._saved is not None:
             raise StateError(
                 f"cannot resume at step {self._saved.step}: the script did not return to the loop that saved it",
@@ -567,6 +590,7 @@ class Loops:
         check_restored(self._items, saved, names - iterated - self._options.skip_restore_check, group)
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
+        self._coordinator.optimizer_steps.restored(self._items, inside_accumulation=saved.header.inside_accumulation)
         self._saved = None
         saved.close()
         is_adjusted = saved.resized and self._options.on_resize is not None
@@ -632,6 +656,7 @@ class Loops:
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],
             "script": self._changes.record(self._items),
+            "skips": self.skipped_steps.state_dict(),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
             "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
         }

@@ -100,6 +100,7 @@ class TrainerLoops:
     def start_step(self) -> None:
         """Record that the framework is about to train on a batch."""
         self._loops.start_step()
+        self._loops.skipped_steps.reject_in_trainer()
 
     def end_epoch(self) -> None:
         """End the epoch, without fetching another batch."""

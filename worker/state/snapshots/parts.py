@@ -42,6 +42,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
+    inside_accumulation: bool = False  # A rank had gradients that its optimizer had not applied yet.
     planned: bool = False  # The ranks stopped after this snapshot.
     loop_ended: bool = False  # An outermost loop had run to its end.
     is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.

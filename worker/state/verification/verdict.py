@@ -53,6 +53,7 @@ class Condition(enum.Enum):
     ARGUMENTS = "command line"
     HYPERPARAMETERS = "hyperparameters"
     DATASET = "dataset"
+    SKIPPED_STEPS = "skipped steps"
     HARDWARE = "hardware"
     TORCH = "torch version"
     THREADS = "thread count"
@@ -132,7 +133,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
-    if not {Condition.CODE, Condition.ARGUMENTS, Condition.HYPERPARAMETERS, Condition.DATASET}.isdisjoint(changed):
+    if not {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}.issuperset(changed):
         return frozenset(_DESCRIPTIONS)
     return _PLATFORM_DEPENDENT if changed else frozenset()
 

@@ -1,0 +1,122 @@
+"""Detects whether the declared optimizers have gradients that they have not applied. See docs/design/state.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import weakref
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.optim import Optimizer
+
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.runtime import _torch_compat
+
+from .accelerate_items import unwrap_optimizer
+from .dtensors import is_dtensor
+from .items import Items
+
+
+class _StepHook:
+    """An optimizer hook that only assigns a constant. ``torch.compile`` would add a guard for a value that it read."""
+
+    was_called = False
+
+    def __call__(self, *_: object) -> None:
+        self.was_called = True
+
+
+class _GradientVersion(NamedTuple):
+    """Identifies the contents of a gradient without reading them or keeping them allocated."""
+
+    storage: weakref.ref[torch.UntypedStorage]
+    version: int
+
+
+@dataclasses.dataclass(slots=True)
+class _Observed:
+    hook: _StepHook
+    applied: _GradientVersion | None  # A gradient that remained after the latest optimizer step.
+    update_step: int | None = None  # The step of the loop in which that optimizer step ran.
+
+
+class OptimizerSteps:
+    """Follows the calls of ``step()`` on the declared optimizers. No method communicates or waits for a device."""
+
+    def __init__(self) -> None:
+        # A hook remains for the lifetime of its optimizer, because a change would recompile a compiled step.
+        self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = weakref.WeakKeyDictionary()
+        self.update_step = 0
+        """The number of steps that had been completed after the latest optimizer step."""
+        self.longest_interval = 1
+        """The highest number of steps between two consecutive steps of one optimizer."""
+
+    def observe(self, items: Items, step: int) -> None:
+        """Record the optimizer steps since the previous call. ``step`` is the number of completed steps."""
+        for optimizer, observed in self._optimizers(items):
+            if not observed.hook.was_called:
+                continue
+            observed.hook.was_called = False
+            if observed.update_step is not None:
+                self.longest_interval = max(self.longest_interval, step - observed.update_step)
+            observed.update_step = step
+            observed.applied = _first_gradient(optimizer)
+            self.update_step = step
+
+    def restored(self, items: Items, *, inside_accumulation: bool) -> None:
+        """Record whether the gradients that a resume has just restored are still to be applied."""
+        for optimizer, observed in self._optimizers(items):
+            observed.hook.was_called = False
+            observed.update_step = None
+            observed.applied = None if inside_accumulation else _first_gradient(optimizer)
+
+    def is_accumulating(self, items: Items, step: int) -> bool:
+        """Return whether a parameter has a gradient that none of its optimizers has applied after ``step`` steps."""
+        self.observe(items, step)
+        applied: set[int] = set()
+        pending: set[int] = set()
+        for optimizer, observed in self._optimizers(items):
+            # A script clears the gradients before it accumulates again, so one gradient represents all of them.
+            is_unchanged = observed.applied is not None and observed.applied == _first_gradient(optimizer)
+            found = applied if is_unchanged or observed.update_step == step else pending
+            found.update(map(id, _gradients(optimizer)))
+        return not pending <= applied
+
+    def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
+        """Yield the declared optimizers, and start to observe those that the script has added or replaced."""
+        for item in items.values.values():
+            if not isinstance(item, Optimizer) or items.stand_in(item) is not item:
+                continue
+            optimizer = unwrap_optimizer(item)
+            try:
+                if optimizer not in self._observed:
+                    hook = _StepHook()
+                    optimizer.register_step_post_hook(hook)
+                    self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
+            except (AttributeError, TypeError):
+                continue  # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+            yield optimizer, self._observed[optimizer]
+
+
+def _gradients(optimizer: Optimizer) -> Iterator[torch.Tensor]:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                yield parameter.grad
+
+
+def _shard(gradient: Any) -> torch.Tensor:
+    with torch.no_grad():  # The shard of a detached DTensor would have a new version counter.
+        shard: torch.Tensor = gradient.to_local()
+    return shard
+
+
+def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
+    for gradient in _gradients(optimizer):
+        shard = _shard(gradient) if is_dtensor(gradient) else gradient
+        if has_plain_data(shard):
+            # An in-place operation on a DTensor and one on its shard increment different counters.
+            version = _torch_compat.tensor_version(gradient) + _torch_compat.tensor_version(shard)
+            return _GradientVersion(weakref.ref(shard.untyped_storage()), version)
+    return None
