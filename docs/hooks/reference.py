@@ -98,7 +98,7 @@ def _setting(field: dataclasses.Field[Any]) -> str:
     details = f"Key: `{field.name}`. Environment: {variables}."
     if field.metadata["modes"] != settings.BOTH:
         details += f" Group: {settings.group_of(field.name)}."
-    if field.default != "":
+    if field.default not in ("", None):
         default = str(field.default).lower() if isinstance(field.default, bool) else field.default
         details = f"Default: `{default}`. {details}"
     return _definition(_flags(field), _prose(field.metadata["doc"]), f"<small>{details}</small>")

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Collection, Iterable
 
 from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
 from reknit.checkpoint.lineage import ancestry
-from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, parse_directory, run_of, run_of_saver_claim
-from reknit.checkpoint.policy import find_deletable
+from reknit.checkpoint.manifest import (
+    MANIFEST,
+    PIN,
+    Listed,
+    list_manifests,
+    parse_directory,
+    run_of,
+    run_of_saver_claim,
+)
+from reknit.checkpoint.policy import find_deletable, find_expired_abandoned
 from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.step_record import remove_step_record
@@ -44,7 +53,7 @@ def clean_up_checkpoints(
     except FileNotFoundError:
         return {}
     directories = {parsed: path for path in entries if (parsed := parse_directory(path.name))}
-    listed = list_manifests(root, job)
+    listed = [_pin_if_requested(item, catalog) for item in list_manifests(root, job)]
     # A term that begins after this check inherits everything in the listing, including the checkpoints that are kept.
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
@@ -63,6 +72,7 @@ def clean_up_checkpoints(
             _remove_uncommitted(path)
     deleted = {checkpoint: "its files are missing" for checkpoint in catalog.kept if checkpoint not in committed}
     expired = find_deletable(listed, run=run, keep=keep, goal=goal)
+    expired += tuple(find_expired_abandoned(listed, run=run, keep=keep))
     if expired:
         for item in listed[:keep]:
             if item.manifest is not None and not item.problem:
@@ -77,6 +87,13 @@ def clean_up_checkpoints(
         if checkpoint in catalog.kept:
             remove_reports(path)
     return deleted
+
+
+def _pin_if_requested(item: Listed, catalog: Catalog) -> Listed:
+    """Protect the target of a pending rollback, which the checkpoint of the restart itself could displace."""
+    steps = {request.rollback_to for request in catalog.history.pending}
+    is_target = item.manifest is not None and item.manifest.step in steps
+    return dataclasses.replace(item, pinned=True) if is_target else item
 
 
 def _fenced_runs(records: RunRecords, term: int | None) -> set[str]:

@@ -11,11 +11,13 @@ from reknit.events import (
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
+    Event,
+    History,
     JobFinished,
     JobSubmitted,
     MilestoneReached,
 )
-from reknit.run import lifecycle
+from reknit.run import history, lifecycle
 from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
 
 
@@ -26,6 +28,7 @@ class Catalog:
     kept: tuple[str, ...] = ()  # The IDs of the committed checkpoints that have not been deleted.
     committed: CheckpointCommitted | None = None  # The latest commit.
     failed: CheckpointFailed | None = None  # The latest failure since then.
+    history: History = dataclasses.field(default_factory=History)  # Its pending rollbacks need their checkpoints.
 
     def is_abandoned(self, checkpoint: str, step: int) -> bool:
         """Return whether a checkpoint of this run that has no manifest is no longer needed."""
@@ -76,6 +79,9 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
     if spec is None or not spec.checkpoint_dir:
         return Decision(state)
     state = _track_request(state, spec.run, input_)
+    if isinstance(input_.event, Event):
+        changed = history.with_event(state.catalog.history, spec.run, input_.event)
+        state = dataclasses.replace(state, catalog=dataclasses.replace(state.catalog, history=changed))
     if not input_.live:
         return Decision(state)
     cleanup = Cleanup(spec.checkpoint_dir, spec.run, spec.checkpoint_keep, spec.keep_best, state.catalog)
@@ -111,7 +117,7 @@ def _apply(state: CheckpointState, event: object) -> CheckpointState:
         case JobFinished() if lifecycle.is_run_end(event, run, over=state.over):
             return dataclasses.replace(state, over=True)
         case CheckpointCommitted() if run_of(event.checkpoint) == run and event.checkpoint not in catalog.kept:
-            catalog = Catalog((*catalog.kept, event.checkpoint), event)
+            catalog = Catalog((*catalog.kept, event.checkpoint), event, history=catalog.history)
             return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
         case CheckpointFailed() if run_of(event.checkpoint) == run:
             # Each writer reports its own failure.

@@ -42,7 +42,7 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
 
-from . import health, missing_nodes, quarantine, resize_plan, rollbacks
+from . import health, missing_nodes, quarantine, requested_restarts, resize_plan, rollbacks
 from .admission import quarantined_nodes
 from .failure_series import FailureSeries
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
@@ -72,6 +72,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if isinstance(event, HistoryChanged) and event.run == log_state.run:
         attempts = rollbacks.cancel_replay(attempts)
     attempts = health.apply(attempts, event, log_state.run)
+    attempts = requested_restarts.apply(attempts, event, log_state.run)
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest

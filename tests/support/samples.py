@@ -90,6 +90,9 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.MilestoneReached(run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5),
     events.NumericalFaultReported("r1", 3, "recurred", events.NumericalFault("non-finite", 121, 120, "model.bias", 1)),
     events.ResumeChecked(run="r1", generation=3, step=40, verdict="differs", detail="the weights differ", test=True),
+    events.JobRestartRequested("r1", "an operator ran `reknit restart`", events.HistoryRequest(id="a", rollback_to=8)),
+    events.HistoryChanged("r1", 3, events.HistoryRequest(id="a", rollback_to=8), events.StepRanges.parse("9-12"), 40),
+    events.HistoryChangeRefused("r1", events.HistoryRequest(id="b", rollback_to=9), "there is no such checkpoint"),
     events.JobUnverified(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
     events.ChaosRequested(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
     events.JobFinished(

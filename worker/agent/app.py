@@ -150,7 +150,7 @@ class Agent:
                 self._fork_standby,
                 self._share,
                 functools.partial(forkserver.has_shared, ready=True),
-                lambda event: self._post(Post(event, f"imports/{context.run}/{context.node}")),
+                lambda event: self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}")),
                 self._report,
             ),
         )

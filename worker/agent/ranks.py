@@ -25,6 +25,8 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointRequested,
     Event,
+    History,
+    HistoryChanged,
     JobSubmitted,
     NodeProgress,
     NumericalChecks,
@@ -37,6 +39,7 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
+from reknit.run import history
 from reknit.runtime import _stdlib_compat
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import Progress
@@ -117,6 +120,7 @@ class Ranks:
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
         self._first_run, self._reached_step = "", 0
         self._event_log = ""
+        self._history = History()
         self._latest_checkpoint: tuple[int, int] | None = None
         self._processes: dict[str, RankProcess] = {}
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
@@ -200,8 +204,11 @@ class Ranks:
 
     def on_event(self, event: Event) -> None:
         """Track the highest step that training has reached, and forward requests and reduction servers to the ranks."""
+        self._history = history.with_event(self._history, self._context.run, event)
         if isinstance(event, JobSubmitted) and (event.first_run or event.run) != self._first_run:
             self._first_run, self._reached_step = event.first_run or event.run, 0
+        elif isinstance(event, HistoryChanged) and event.request.rollback_to is not None:
+            self._reached_step = event.request.rollback_to
         elif isinstance(event, WorkerExited):
             self._reached_step = max(self._reached_step, event.last_step)
         elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
@@ -524,6 +531,8 @@ class Ranks:
                 self._report_fault(message)
             case agent_channel.MilestonePassed(event=reached):
                 self._post(Post(reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"))
+            case agent_channel.HistoryDecided(event=decided):
+                self._post(Post(decided, f"history-{decided.run}-{decided.request.id}-{self._generation}"))
             case agent_channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case agent_channel.ResumeTestProgress() as progress:
@@ -590,6 +599,7 @@ class Ranks:
             self._reached_step,
             self._event_log,
             latest_checkpoint=self._latest_checkpoint,
+            history=self._history,
             test_resume_at=self._spec.test_resume_at or None,
             allow_dataset_change=self._spec.allow_dataset_change,
             on_numerical_fault=self._spec.on_numerical_fault,
@@ -608,6 +618,7 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
     """Return the flags of a run that have an effect only in a loop of `reknit.State`."""
     values = {
         "--init-from": spec.init_from,
+        "--rollback-to or --skip-steps": spec.history.pending,
         "--keep-best": spec.keep_best,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from reknit.config.child_process_env import AgentContext
-from reknit.events import Event, ImportsRecorded, StandbyStatus
+from reknit.events import Event, ImportsRecorded, JobRestartRequested, StandbyStatus
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from reknit.worker.process.preloading import channel, record
@@ -101,7 +101,9 @@ class Standbys:
         return self.status != "off" and common is not None and record.may_read_rank(self._select(common))
 
     def on_event(self, event: Event) -> None:
-        """Learn the script's imports from another node."""
+        """Learn the script's imports from another node, and forget them when an operator restarts the ranks."""
+        if isinstance(event, JobRestartRequested) and event.run == self._context.run:
+            self._reset()
         if isinstance(event, ImportsRecorded) and event.run == self._context.run and self._context.preload:
             with suppress(WireError):  # The other node has another version of reknit.
                 theirs: ImportRecord = msgpack_codec.decode(event.imports, ImportRecord)
@@ -188,6 +190,19 @@ class Standbys:
         self.status = "off"
         for worker in list(self._standbys):
             self._discard(worker)
+
+    def _reset(self) -> None:
+        """Start the next ranks like the first ones, because the script or its packages may have changed."""
+        for worker in list(self._standbys):
+            self._discard(worker)
+        self._recordings = {}
+        self._roles = {}
+        self._expected = None
+        self._published = None
+        self._common = None
+        self._common_sources = [None]
+        self._failed = set()
+        self._has_published = False
 
     def _common_record(self) -> ImportRecord | None:
         """Return what all ranks import. The agent asks several times per second, so the result is cached."""

@@ -16,6 +16,8 @@ from reknit.events import (
     CheckpointFailed,
     FaultOutcome,
     History,
+    HistoryChanged,
+    HistoryChangeRefused,
     LoggedValue,
     MilestoneReached,
     NumericalChecks,
@@ -116,6 +118,24 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
     numerical_checks: NumericalChecks = NumericalChecks()
+
+    def with_history(self, history: History) -> Attached:
+        """Return this message with another history, and without the progress that its rollback has abandoned."""
+        attached = msgspec.structs.replace(self, history=history)
+        if history.rollback is None:
+            return attached
+        if history.rollback != self.history.rollback:
+            attached = msgspec.structs.replace(attached, reached_step=history.rollback.step)
+        if self.latest_checkpoint is None or history.abandons(self.latest_checkpoint[0]):
+            # The target of the rollback precedes all remaining snapshots.
+            attached = msgspec.structs.replace(attached, latest_checkpoint=(0, history.rollback.step))
+        return attached
+
+
+class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
+    """Message with which rank 0 makes the agent publish that a rollback or a skip was applied or refused."""
+
+    event: HistoryChanged | HistoryChangeRefused
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
@@ -256,6 +276,7 @@ Message = (
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
     | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged | FaultFound
+    | HistoryDecided
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 

@@ -198,7 +198,7 @@ class _Runner:
     def trainer_loops(self) -> TrainerLoops:
         from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
 
-        loops = _process_loops()
+        loops = _process_loops(is_trainer=True)
         loops.start_training(self.items, self.options)
         return TrainerLoops(loops, on_close=self._remove_trainer_items)
 
@@ -214,7 +214,7 @@ class _Runner:
             self.open_loops -= 1
 
     def _run_saving(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
-        loops = _process_loops()
+        loops = _process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay)
             return
@@ -240,16 +240,21 @@ def _process_hooks() -> OrderedHooks:
     return OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
 
 
-@functools.cache
-def _process_loops() -> Loops:
+_loops: Loops | None = None
+
+
+def _process_loops(*, is_trainer: bool) -> Loops:
     """Return the loops that all ``State``s of this rank share. The first call is collective."""
     # Scripts that run without reknit's launcher should not pay for these imports.
     from .coordinator import Coordinator  # noqa: PLC0415
     from .loops.nested_loops import Loops  # noqa: PLC0415
 
-    agent = agent_channel.to_agent()
-    assert agent is not None
-    return Loops(Coordinator(agent, _process_hooks()))
+    global _loops  # noqa: PLW0603
+    if _loops is None:
+        agent = agent_channel.to_agent()
+        assert agent is not None
+        _loops = Loops(Coordinator(agent, _process_hooks(), is_trainer=is_trainer))
+    return _loops
 
 
 def items_for_ring(state: State) -> Items:
@@ -306,7 +311,7 @@ class TrainerHandle:
 
     def has_saved_state(self) -> bool:
         """Return whether :meth:`start` will find a state, unless that state is damaged. This is collective."""
-        return _process_loops().has_saved_state()
+        return _process_loops(is_trainer=True).has_saved_state()
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state. This is collective.

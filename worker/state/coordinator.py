@@ -36,6 +36,7 @@ from .deferred_sigterm import DeferredSigterm
 from .description import LOOPS
 from .device_queue import DeviceQueue
 from .group import Group
+from .history_requests import HistoryRequests
 from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
@@ -82,9 +83,10 @@ class Coordinator:
     Args:
         agent: The socket to the agent.
         hooks: The communication hooks for reduction servers and bf16 gradients.
+        is_trainer: Whether a Trainer runs the script's first training.
     """
 
-    def __init__(self, agent: socket.socket, hooks: OrderedHooks) -> None:
+    def __init__(self, agent: socket.socket, hooks: OrderedHooks, *, is_trainer: bool) -> None:
         items = Items({})  # Each training supplies its own.
         self._items, self._agent = items, agent
         self._context = from_env(WORKER, WorkerContext)
@@ -95,6 +97,8 @@ class Coordinator:
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
         reporter = agent if self.group.rank == 0 else None
         self._milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
+        attached = HistoryRequests(self.group, agent, attached, self._context, is_trainer=is_trainer).apply()
+        self._milestones.reached = attached.reached_step
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         self._intervals = schedule.Intervals(checkpoints=checkpoints)
         self._requested_step = 0

@@ -20,6 +20,7 @@ from reknit.checkpoint.deadline import LISTING_TIMEOUT
 from reknit.checkpoint.policy import metric_of
 from reknit.config.address import split
 from reknit.config.child_process_env import AgentContext
+from reknit.events import History
 from reknit.runtime.errors import CheckpointError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process import agent_channel
@@ -64,11 +65,15 @@ def _save_latest_snapshot(
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
     """
     group = Group()
+    histories = group.all_gather(attached.history, History)  # Some agents may not have received a rollback yet.
+    attached = attached.with_history(max(histories, key=lambda one: one.rollback.generation if one.rollback else 0))
     memory = ReplicatedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group, agent, context, attached.event_log, announced=attached.latest_checkpoint, local_ranks=context.nproc
     )
     headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
+    if memory.has_only_abandoned_copies:
+        return
     if not headers:
         raise CheckpointError("some of its parts are only on nodes that have left or are unresponsive")
     latest = max(headers, key=lambda part: part.snapshot)

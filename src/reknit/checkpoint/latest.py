@@ -6,12 +6,12 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable
+from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
 
 from .deadline import call_with_retries
 from .lineage import ancestry
 from .local_cache import fetch, list_checkpoints
-from .manifest import Listed, parse_directory, run_of
+from .manifest import Listed, Manifest, parse_directory, run_of
 from .storage import StoragePath, is_outage
 
 T = TypeVar("T")
@@ -34,6 +34,8 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
     """
     known = [item for item in listed if not item.foreign]
     manifests = [item.manifest for item in known if item.manifest is not None]
+    # An abandoned checkpoint may be the only link from a run to the runs that it was resumed from.
+    manifests += [item.manifest for item in listed if item.is_abandoned and item.manifest is not None]
     written = {manifest.run for manifest in manifests}
     runs, include_unknown = frozenset({run}), False
     if resume or not run:
@@ -48,6 +50,18 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
     depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs}
     return sorted(
         usable, key=lambda item: (item.manifest is None, (owner := run_of_listed(item)) != run, -depth.get(owner, 0))
+    )
+
+
+def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
+    """Return the checkpoint of a step among a result of `candidates`. Raise `UsageError` if there is none."""
+    manifests = [item.manifest for item in usable if item.manifest is not None]
+    for manifest in manifests:
+        if manifest.step == step and manifest.finite:
+            return manifest
+    steps = ", ".join(map(str, sorted({manifest.step for manifest in manifests if manifest.finite})))
+    raise UsageError(
+        f"the run has no usable checkpoint of step {step}", hint=f"steps with a usable checkpoint: {steps or 'none'}"
     )
 
 

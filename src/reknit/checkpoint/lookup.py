@@ -103,10 +103,11 @@ def _parse_reference(reference: str, job: Callable[[], JobLocation]) -> Path | t
 
 
 def _find_by_name(location: JobLocation, reference: str) -> Listed:
-    listed = [item for item in list_checkpoints(*location) if not item.foreign]
+    listed = [item for item in list_checkpoints(*location) if item.is_visible]
     names = [parse_directory(item.path.name) or (0, "") for item in listed]
     found = [item for item, (_, name) in zip(listed, names, strict=True) if reference in (name, item.path.name)]
     found = found or [item for item, (step, _) in zip(listed, names, strict=True) if reference == str(step)]
+    found = [item for item in found if not item.is_abandoned] or found
     if len(found) != 1:
         choices = [
             f"{name} (step {step})"

@@ -24,17 +24,18 @@ import msgspec
 import xxhash
 
 from reknit.events import Part, Terms
+from reknit.run.history import RecordedChange
 from reknit.run.terms import is_late
 from reknit.runtime.atomic_file import DurableFile
 from reknit.runtime.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.sampling.sample_order import known_schedule
 
+from .history_file import RUN_RECORDS, read_changes
 from .storage import StoragePath, exists, find_unlisted, is_outage
 
 FORMAT = 2  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
-RUN_RECORDS = "run-records"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 _DIRECTORY = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)")
@@ -187,6 +188,11 @@ class Listed:
     is_late: bool = False  # True if the checkpoint was committed after its term.
     is_abandoned: bool = False  # True if a rollback has returned to an earlier checkpoint.
     format_error: UnsupportedFormat | None = None  # The error to raise if a run needs this checkpoint.
+
+    @property
+    def is_visible(self) -> bool:
+        """Whether users can list and name the checkpoint, even if no run resumes from it."""
+        return self.is_abandoned or not self.foreign
 
 
 def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
@@ -384,7 +390,21 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
         highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
         late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]
         listed += [_read(path, job) for path in late if (path / MANIFEST).exists()]
-    return sorted(listed, key=recency_key)
+    changes = read_changes(directory) if listed else []
+    return sorted((_mark_if_abandoned(item, changes) for item in listed), key=recency_key)
+
+
+def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Listed:
+    manifest = item.manifest
+    if manifest is None or item.foreign:
+        return item
+    for change in changes:
+        if change.abandons(
+            run=manifest.run, generation=manifest.generation, step=manifest.step, number=manifest.number
+        ):
+            problem = f"the run was rolled back to step {change.event.request.rollback_to}"
+            return dataclasses.replace(item, problem=problem, foreign=True, is_abandoned=True)
+    return item
 
 
 def _read(path: StoragePath, job: str) -> Listed:

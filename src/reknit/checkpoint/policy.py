@@ -144,6 +144,23 @@ def _obsolete_late(
             yield item.path, late, "it was committed after its term"
 
 
+def find_expired_abandoned(
+    listed: Sequence[Listed], *, run: str, keep: int
+) -> Iterable[tuple[StoragePath, Manifest, str]]:
+    """Yield the checkpoints that a rollback of this lineage has abandoned, once `keep` later ones are usable."""
+    manifests = [item.manifest for item in listed if item.manifest is not None]
+    runs = ancestry(manifests, run)
+    usable = [item.manifest for item in listed if item.manifest is not None and not item.problem]
+    numbers = [manifest.number for manifest in usable if manifest.run in runs and manifest.finite]
+    for item in listed:
+        abandoned = item.manifest
+        if abandoned is None or not item.is_abandoned or item.pinned:
+            continue
+        is_expired = sum(number > abandoned.number for number in numbers) >= max(1, keep)
+        if is_expired and not runs.isdisjoint(ancestry(manifests, abandoned.run)):
+            yield item.path, abandoned, "a rollback has abandoned it"
+
+
 def _reason_to_delete(manifest: Manifest, keep: int) -> str:
     if not manifest.finite:
         return "its weights are not finite"

@@ -3,6 +3,7 @@
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
         00000001.end            the checkpoints that term 1 has left uncommitted, and may no longer commit
+        00000001.change         a rollback or a skip; see `history_file`
         leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
         marks/<run>             shows a node that it shares the directory in which the run has its term
 
@@ -28,7 +29,8 @@ from reknit.runtime.atomic_file import make_directory
 from reknit.runtime.errors import CheckpointError
 
 from .delete import has_manifest
-from .manifest import RUN_RECORDS, parse_directory, term_end_path
+from .history_file import RUN_RECORDS
+from .manifest import parse_directory, term_end_path
 from .object_store import storage_path
 from .record_file import write_record
 from .storage import StoragePath, exists
@@ -224,7 +226,7 @@ def _overwrite(path: StoragePath, data: bytes) -> None:
 
 def _encode(record: RunRecord) -> bytes:
     # Unlike msgspec, the json module accepts paths that are not valid UTF-8.
-    return json.dumps(msgspec.structs.asdict(record.redacted()), indent=2).encode() + b"\n"
+    return json.dumps(msgspec.to_builtins(record.redacted()), indent=2).encode() + b"\n"
 
 
 def _read(path: StoragePath) -> RunRecord | None:

@@ -42,12 +42,14 @@ from .value_types import (
     NonNegativeFloat,
     NonNegativeInt,
     OptionalIndex,
+    OptionalStep,
     Port,
     PositiveFloat,
     PositiveInt,
     RunToResume,
     ScalingGoal,
     SignalNames,
+    Steps,
     Streams,
     WorkerCount,
 )
@@ -492,6 +494,20 @@ class CheckpointSettings:
         "latest checkpoint of that run.",
         modes=BOTH,
         metavar="auto|latest|never|RUN",
+    )
+    rollback_to: OptionalStep = _setting(
+        None,
+        "Resume the job's stopped, failed or completed run from the checkpoint of this step, and abandon all later "
+        "ones. If the command is repeated before the run completes, as in a requeue, it does not roll back again.",
+        modes=RESTART,
+        metavar="STEP",
+    )
+    skip_steps: Steps = _setting(
+        "",
+        "Steps that state.loop() skips, such as 121 or 121,200-250. Steps count from 1, and ranges are inclusive. "
+        "The steps are recorded with the run, so later resumes skip them too. `none` clears the recorded steps.",
+        modes=RESTART,
+        metavar="STEPS",
     )
     init_from: str = _setting(
         "",

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
+from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
 
 from . import labels, scaling_goal
@@ -89,6 +90,10 @@ def _worker_count(value: Any) -> Any:
     return _lowercase(value) if isinstance(value, str) and value.strip().isalpha() else convert(value, PositiveInt)
 
 
+def _optional_step(value: Any) -> Any:
+    return None if value is None else convert(value, PositiveInt)
+
+
 def _duration(value: Any) -> float:
     text = str(value).strip()
     if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text == "0" else text):
@@ -114,6 +119,10 @@ def _labels(value: Any) -> str:
 
 def _scaling_goal(value: Any) -> str:
     return scaling_goal.text_of(scaling_goal.parse(_comma_separated(value)))
+
+
+def _steps(value: Any) -> str:
+    return "" if value == "" else str(StepRanges.parse(_stripped(value)))
 
 
 def _host_source(value: Any) -> str:
@@ -152,6 +161,7 @@ def _name(longest: int) -> Meta:
 NonNegativeInt = Annotated[int, _integer(0)]
 PositiveInt = Annotated[int, _integer(1)]
 OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not set.
+OptionalStep = Annotated[int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step]
 Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
@@ -168,6 +178,7 @@ ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8, de
 MetricGoal = Annotated[
     str, _matching(r"|(min|max):.+", "a metric with a direction, such as min:perplexity or max:accuracy"), _metric_goal
 ]
+Steps = Annotated[str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps]
 RunToResume = Annotated[
     str,
     _matching(

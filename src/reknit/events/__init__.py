@@ -57,7 +57,15 @@ from .heartbeats import (
     WorkerHeartbeat,
     merge_metrics,
 )
-from .history import History, HistoryChanged, HistoryChangeRefused, HistoryRequest, JobRestartRequested, StepRanges
+from .history import (
+    History,
+    HistoryChanged,
+    HistoryChangeRefused,
+    HistoryRequest,
+    JobRestartRequested,
+    RollbackPoint,
+    StepRanges,
+)
 from .job import (
     ChaosRequested,
     Continuation,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from .checkpoint import CheckpointCommitted
 from .common import Event, Part
 
 _RANGE = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
@@ -63,16 +64,32 @@ class HistoryRequest(Part, frozen=True):
     id: str
     rollback_to: int | None = None  # The step of the checkpoint to return to.
     skip_steps: StepRanges | None = None  # They are added to the skipped steps. An empty set clears those instead.
-    resume_run: str | None = None  # The run that the command has named with `--resume`.
+    resume: str | None = None  # The value of `--resume` in the command, which only `reknit run` has.
+
+    @property
+    def is_from_submission(self) -> bool:
+        """Whether the request is part of a `reknit run` command, which must not train without it."""
+        return self.resume is not None
+
+
+class RollbackPoint(Part, frozen=True):
+    """The attempt that has applied a rollback, and the step to which it has returned."""
+
+    generation: int
+    step: int
 
 
 class History(Part, frozen=True):
     """The rollbacks and skips that the ranks of a run must honor."""
 
     skipped_steps: StepRanges = StepRanges()
-    rollback_generation: int | None = None  # The attempt that has rolled back. Earlier snapshots are abandoned.
+    rollback: RollbackPoint | None = None  # The latest rollback of this run.
     pending: tuple[HistoryRequest, ...] = ()  # The requests that the ranks have neither applied nor refused.
     may_be_stale: bool = False  # The event log was lost, so the checkpoint directory may record later changes.
+
+    def abandons(self, generation: int) -> bool:
+        """Return whether a rollback has abandoned the snapshots of one of this run's attempts."""
+        return self.rollback is not None and generation < self.rollback.generation
 
 
 class JobRestartRequested(Event, frozen=True, tag="job.restart"):
@@ -91,6 +108,7 @@ class HistoryChanged(Event, frozen=True, tag="job.history_changed"):
     request: HistoryRequest
     skipped_steps: StepRanges  # All steps that the run skips from now on.
     previous_step: int  # The step of the latest saved state before the change.
+    target: CheckpointCommitted | None = None  # The checkpoint to which a rollback returns.
 
 
 class HistoryChangeRefused(Event, frozen=True, tag="job.history_refused"):

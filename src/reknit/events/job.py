@@ -6,7 +6,7 @@ from typing import Literal
 
 from .checkpoint import CheckpointCommitted
 from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
-from .history import History
+from .history import History, HistoryRequest
 from .numerics import NumericalFault
 from .world import WorldChanged
 
@@ -86,6 +86,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     term: int | None = None  # The term in which the run may write the job's checkpoints, or None if it claims none.
     continuation: Continuation | None = None  # Set if the run continues after the loss of its event log.
     history: History = History()  # Restart mode: the rollbacks and skips with which the run starts. It is internal.
+    history_request: HistoryRequest | None = None  # The command's `--rollback-to` and `--skip-steps`. It is internal.
 
     @property
     def generation_base(self) -> int:

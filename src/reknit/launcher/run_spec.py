@@ -32,6 +32,7 @@ from reknit.runtime.errors import Unauthorized, UsageError
 from reknit.security.key_file import Key, key_path, read_key
 
 from . import broker_lookup, output, process_supervisor
+from .history_options import create_request
 from .local_addresses import WILDCARDS, check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
 from .rendezvous import RendezvousRole, derive
@@ -131,6 +132,7 @@ def build_launch_spec(
     if weights and not directory.run_file.exists():  # A job that resumes no longer needs the file.
         weight_files(weights)
     _check_reduction(settings)
+    _check_rollback(settings, has_name=bool(flags.job or meeting))
     secret = derive(meeting.secret, job, "job") if meeting else job_secret(settings, secret, directory, key)
     where = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
     check_checkpoint_dir(where, job)
@@ -156,6 +158,9 @@ def build_launch_spec(
         init_from=weights,
         resume=resumes,
         resume_run=checkpointing.resume if resumes and checkpointing.resume != "latest" else "",
+        history_request=create_request(
+            checkpointing.rollback_to, checkpointing.skip_steps, resume=checkpointing.resume
+        ),
         chaos=job_settings.allow_chaos,
         autoscale=_autoscale(job_settings.autoscale),
         gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",
@@ -231,6 +236,18 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
         f"this cluster is secured, but {feature} uses torch's own connections, which are not authenticated",
         hint="if you trust the network and all users of these machines, add --trust-network on every node",
     )
+
+
+def _check_rollback(settings: Settings, *, has_name: bool) -> None:
+    if settings.checkpoint.rollback_to is None:
+        return
+    if not has_name:
+        raise UsageError(
+            "--rollback-to needs a job name, because each unnamed run is a new job",
+            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
+        )
+    if settings.checkpoint.resume == "never":
+        raise UsageError("--rollback-to cannot be combined with --resume never", hint="remove one of the two flags")
 
 
 def _check_reduction(settings: Settings) -> None:

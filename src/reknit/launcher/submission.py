@@ -20,10 +20,11 @@ from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, check_formats, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.manifest import Listed
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested
-from reknit.run import lifecycle, resume
+from reknit.run import history, lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
 from reknit.runtime import log
@@ -32,6 +33,7 @@ from reknit.runtime.formatting import format_count
 from reknit.sampling.sample_order import schedule_of
 from reknit.status.worker_counts import format_worker_counts
 
+from . import history_options
 from .job_reader import ACTIVE_RUN, responding_nodes, run_service
 from .output import Screen
 from .preflight import lasting_fault, wait_for_checkpoint_dir
@@ -195,6 +197,11 @@ class Submission:
             self._screen.note(notice + await _workers(self._bus, order.job, decision.scale, run_state.scaled), "yellow")
         else:
             self._screen.note(f"node {decision.node} is joining job {order.job}")
+        request = order.spec.history_request
+        if request is not None and not history.has_same_options(request, decision.spec.history_request):
+            flags = history.format_flags(request)
+            command = f"reknit restart --job {order.job} {flags}"
+            self._screen.note(f"ignoring {flags}, because the job is already running; use `{command}`", "yellow")
         if warning:
             self._screen.note(warning, "yellow")
 
@@ -346,11 +353,28 @@ def choose_starting_point(
         The updated event, and a message for the user, which may be empty.
     """
     stored = call_with_retries(lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir)
+    saved = {run_of_listed(one) for one in stored if one.is_visible}
+    spec = history_options.select_run(spec, last, saved)
+    spec, notice = _choose_lineage(spec, job, stored, last, automatic=automatic)
+    return history_options.with_history(spec, job, stored, notice)
+
+
+def _run_after_rollback(stored: Sequence[Listed], run: str) -> str:
+    """Return `run`, or the earlier run to which a rollback has returned if it has abandoned all of its checkpoints."""
+    if not any(one.is_abandoned and run_of_listed(one) == run for one in stored):
+        return run
+    return next((run_of_listed(one) for one in candidates(stored, after=run)), run)
+
+
+def _choose_lineage(
+    spec: JobSubmitted, job: str, stored: Sequence[Listed], last: RunRecord | None, *, automatic: bool
+) -> tuple[JobSubmitted, str]:
     listed = [one for one in stored if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
     check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
     if not spec.resume:
-        run = resume.run_to_resume(job, spec, last, {run_of_listed(one) for one in listed}) if automatic else ""
+        saved = {run_of_listed(one) for one in stored if one.is_visible}
+        run = _run_after_rollback(stored, resume.run_to_resume(job, spec, last, saved)) if automatic else ""
         if not run:
             return spec, "" if spec.fresh else _unused_checkpoints_message(group_lineages(manifests))
         assert last is not None
@@ -363,12 +387,14 @@ def choose_starting_point(
         assert before is not None
         message = f"the previous run did not complete; resuming from {before}, checkpoint {before.latest.checkpoint}"
         return _with_lineage(spec, before, last), f"{message}; {_FRESH_START_HINT}"
-    line = select_lineage(job, manifests, spec.resume_run)
+    line = select_lineage(job, manifests, _run_after_rollback(stored, spec.resume_run))
     skipped = "".join(f"; skipped an unreadable checkpoint: {one.problem}" for one in listed if one.manifest is None)
     if line is None and not skipped:
+        rolls_back = spec.history_request is not None and spec.history_request.rollback_to is not None
+        flag = "--rollback-to" if rolls_back else "--resume"
         raise UsageError(
             f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
-            hint="remove --resume; with --job, the same command resumes an unfinished run if there is one",
+            hint=f"remove {flag}; with --job, the same command resumes an unfinished run if there is one",
         )
     if line is None:  # Only unreadable checkpoints exist. The workers will fail and report the cause.
         return spec, ""

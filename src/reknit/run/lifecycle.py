@@ -27,6 +27,8 @@ from reknit.events import (
 )
 from reknit.runtime.errors import Unauthorized, UsageError
 
+from .history import has_same_options
+
 Phase = Literal["new", "started", "interrupted", "resumed", "completed", "failed", "stopped"]
 _ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "stopped"}
 
@@ -234,7 +236,8 @@ def decide_join(
         return StartDecision(submitted, run_state.seq)
     same = not _command_difference(spec, submitted)
     # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
-    repeated = same and joining.identity in run_state.identities and submitted.fresh == spec.fresh
+    has_same_start = submitted.fresh == spec.fresh and has_same_options(submitted.history_request, spec.history_request)
+    repeated = same and joining.identity in run_state.identities and has_same_start
     has_resume_option = not repeated and (submitted.fresh or submitted.resume)
     obeyed = repeated and submitted.fresh
     ring = run_state.mode == "ring"

@@ -7,7 +7,10 @@ from msgspec.structs import replace
 from reknit.events import (
     CheckpointCommitted,
     Event,
+    HistoryChanged,
+    HistoryChangeRefused,
     HostsListed,
+    JobRestartRequested,
     JobScaled,
     JobStopRequested,
     JobSubmitted,
@@ -16,6 +19,7 @@ from reknit.events import (
     WorldChanged,
 )
 
+from . import history
 from .numerical_faults import checks_after
 
 
@@ -32,6 +36,10 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
             memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
         case CheckpointCommitted():
             return replace(memory, checkpoint=event)
+        case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():
+            spec = replace(memory.spec, history=history.with_event(memory.spec.history, memory.spec.run, event))
+            target = event.target if isinstance(event, HistoryChanged) else None
+            return replace(memory, spec=spec, checkpoint=target or memory.checkpoint)
         case JobScaled() | HostsListed() | JobStopRequested():
             other_types = (request for request in memory.requests if type(request) is not type(event))
             return replace(memory, requests=(*other_types, event))

@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from reknit.events import JobSubmitted
+from reknit.events import HistoryRequest, JobSubmitted
 from reknit.runtime.errors import UsageError
 
 from .lifecycle import RunState, first_difference
@@ -34,6 +34,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     init_from: str = ""
     resume_run: str = ""
     first_run: str = ""
+    history_request: HistoryRequest | None = None
     completed: bool = False  # Whether the run has completed.
     term: int = 0
     event_log: str = ""  # The incarnation of the event log that controls the run in this term.

@@ -20,6 +20,7 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Event,
+    HistoryChanged,
     HostsListed,
     JobFinished,
     JobInexact,
@@ -55,7 +56,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases import state
-from reknit.run import lifecycle
+from reknit.run import history, lifecycle
 
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
@@ -101,7 +102,16 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
     leases = state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     status = progress.with_event(status, event)
+    status = _with_history(status, event, now)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
+
+
+def _with_history(status: Status, event: Event, now: float) -> Status:
+    if (changed := history.with_event(status.history, status.run, event)) is status.history:
+        return status
+    if isinstance(event, HistoryChanged) and event.target is not None:
+        status = dataclasses.replace(status, saving=_saving(CheckpointStatus(), event.target, now))
+    return dataclasses.replace(status, history=changed)
 
 
 def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.

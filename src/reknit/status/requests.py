@@ -5,7 +5,15 @@ The CLI (`reknit drain`, `scale` and `alerts silence`) and the dashboard share t
 
 from __future__ import annotations
 
-from reknit.events import AlertSilenced, CheckpointRequested, DrainRequested, JobScaled
+from reknit.events import (
+    AlertSilenced,
+    CheckpointRequested,
+    DrainRequested,
+    HistoryRequest,
+    JobRestartRequested,
+    JobScaled,
+)
+from reknit.run import history
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import did_you_mean
 
@@ -78,6 +86,33 @@ def checkpoint(status: Status, reason: str) -> CheckpointRequested:
             hint="reknit can save only while the script is in a loop of reknit.State",
         )
     return CheckpointRequested(at_step=step + 1, reason=reason)
+
+
+def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequested:
+    """Return the event that restarts the ranks, and makes them apply `request`.
+
+    Raises:
+        UsageError: If the job is in ring mode or is stopping, or if its ranks could not apply the request.
+    """
+    job = status.job
+    if status.mode == "ring":
+        raise UsageError(
+            f"reknit restart can be used only in restart mode, but job {job!r} runs in ring mode",
+            hint=f"run `reknit stop --job {job}`, and then repeat its `reknit run` command",
+        )
+    if status.stopping:
+        raise UsageError(f"job {job!r} is stopping", hint="when it has stopped, resume it with `reknit run`")
+    if request is None:
+        return JobRestartRequested(run=status.run, reason="an operator ran `reknit restart`")
+    flags = history.format_flags(request)
+    if status.reported.step is None:
+        raise UsageError(
+            f"cannot apply {flags}: job {job!r} has not reported a step",
+            hint="the script must use reknit.State; if it is still starting, repeat this command later",
+        )
+    if not status.history.pending:  # A pending rollback will change the step.
+        history.skipped_after(request, status.history.skipped_steps, status.reported.step)
+    return JobRestartRequested(run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request)
 
 
 def silence(alert: str, subject: str = "", *, seconds: float, now: float, reason: str = "") -> AlertSilenced:

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from reknit.events import (
     Alert,
     AlertSilenced,
+    History,
     JobFinished,
     JobSubmitted,
     ListedHost,
@@ -169,6 +170,7 @@ class Status:
     mode: Mode = "ring"
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
+    history: History = dataclasses.field(default_factory=History)
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
     resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
     unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.

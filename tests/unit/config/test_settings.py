@@ -146,7 +146,7 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
         assert len(doc) > 20
         assert doc.endswith(".") or "default" in doc
         again = resolve({name: value}, {}, tmp_path)
-        assert again.sources[name] == f"flag {settings.flag_of(name)}"
+        assert again.sources[name] == ("default" if value is None else f"flag {settings.flag_of(name)}")
 
 
 @pytest.mark.parametrize(

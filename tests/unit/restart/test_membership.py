@@ -15,6 +15,7 @@ from reknit.events import (
     FaultKind,
     FaultOutcome,
     JobFinished,
+    JobRestartRequested,
     JobStopRequested,
     JobSubmitted,
     Member,
@@ -154,6 +155,17 @@ class Cluster:
         self.broker_time += after
         self.steps = dict(enumerate(steps))
         self.fail(0, -6, None)
+
+
+def test_requested_restart_is_planned_even_if_ranks_exit_with_zero() -> None:
+    cluster = Cluster("a", max_restarts=0, stop_on_repeat=False)
+    cluster.desk.publish(JobRestartRequested(run="r", reason="an operator ran `reknit restart`"))
+    cluster.wait(0.25)
+    assert (cluster.world.status, cluster.world.planned) == ("paused", True)
+    for rank in range(2):
+        cluster.exit(rank, 0, expected=True)
+    cluster.ready("a")
+    assert (len(cluster.attempts), cluster.world.restarts, cluster.failures, cluster.end) == (2, 0, [], None)
 
 
 def test_run_completes_when_all_ranks_exit_with_zero() -> None:

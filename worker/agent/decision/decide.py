@@ -11,6 +11,7 @@ from reknit.events import (
     DrainRequested,
     Event,
     JobFinished,
+    JobRestartRequested,
     JobScaled,
     JobStopRequested,
     JobSubmitted,
@@ -172,6 +173,8 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
             return membership.on_declared_lost(state, event, now)
         case AgentLeft(node=state.node, lost=True) if state.training_mode != "ring":
             return ranks.replace_idle_processes(state, now)  # The new processes show that the node has returned.
+        case JobRestartRequested(run=state.run) if state.training_mode != "ring":
+            return ranks.replace_idle_processes(state, now)  # They may have preloaded outdated packages.
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _on_worker_event(state, event)
         case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):

@@ -73,8 +73,9 @@ class ReplicatedSnapshots:
         ours = _Inventory(context.node, attached.address, found if is_first else [], location)
         self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
         unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
-        self.copies = list(unique.values())
+        self.copies = [copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)]
         """The snapshot copies from before the restart that the current nodes hold in memory."""
+        self.has_only_abandoned_copies = bool(unique) and not self.copies
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
         self._pair = FilePair()

@@ -125,7 +125,7 @@ def ls(
     Exits with code 1 if a checkpoint is found to be damaged.
     """
     directory, name = place()
-    rows = [_row(listed, check=check) for listed in list_checkpoints(directory, name) if not listed.foreign]
+    rows = [_row(listed, check=check) for listed in list_checkpoints(directory, name) if listed.is_visible]
     if as_json:
         output.document(rows)
     elif rows:
@@ -156,6 +156,8 @@ async def _request(settings: Settings) -> None:
 def _row(listed: Listed, *, check: bool) -> dict[str, Any]:
     manifest, problem = listed.manifest, listed.problem
     state = "damaged" if problem else "committed"
+    if listed.is_abandoned:
+        state = "abandoned"
     if check and not problem:
         try:
             verify_files(fetch(listed.path))
@@ -408,7 +410,7 @@ def rm(
     """
     found = find_listed(checkpoint, place)
     parsed = parse_directory(found.path.name)
-    if found.foreign or parsed is None:
+    if not found.is_visible or parsed is None:
         raise UsageError(f"cannot delete {found.path}: it is not a reknit checkpoint of a job")
     name = parsed[1]
     if found.pinned:

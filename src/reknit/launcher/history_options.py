@@ -1,0 +1,72 @@
+"""Turns `--rollback-to` and `--skip-steps` into a request, and adds the recorded history to a new run."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from reknit.checkpoint.deadline import call_with_retries
+from reknit.checkpoint.history_file import read_changes
+from reknit.checkpoint.latest import candidates, rollback_target
+from reknit.checkpoint.manifest import Listed
+from reknit.checkpoint.object_store import storage_path
+from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
+from reknit.run import history
+from reknit.run.resume import RunRecord
+
+
+def create_request(
+    rollback_to: int | None, skip_steps: str | None, *, resume: str | None = None
+) -> HistoryRequest | None:
+    """Return the request for the options of a command, or None if it has neither. Only `reknit run` has `resume`."""
+    if rollback_to is None and not skip_steps:
+        return None
+    steps = StepRanges.parse(skip_steps) if skip_steps else None
+    return HistoryRequest(id=secrets.token_hex(8), rollback_to=rollback_to, skip_steps=steps, resume=resume)
+
+
+def select_run(spec: JobSubmitted, last: RunRecord | None, saved: Collection[str]) -> JobSubmitted:
+    """Select the run that `--rollback-to` refers to, given the previous run and the runs that have checkpoints.
+
+    A command that repeats the options of the unfinished previous run, as a requeue does, inherits that run's request.
+    """
+    request = spec.history_request
+    if request is None or request.rollback_to is None:
+        return spec
+    if last is None:
+        return replace(spec, resume=True)
+    previous = next((run for run in last.runs if run in saved), "")
+    if not last.completed and history.has_same_options(last.history_request, request):
+        return replace(spec, history_request=last.history_request, resume=True, resume_run=previous)
+    return replace(spec, resume=True, resume_run=spec.resume_run or previous)
+
+
+def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str) -> tuple[JobSubmitted, str]:
+    """Add the recorded skips and the command's request to a new run, and update the notice about its starting point.
+
+    Raises:
+        UsageError: If the ranks would have to refuse the request.
+    """
+    request = spec.history_request
+    known = History(pending=() if request is None else (request,))
+    if not spec.resume or spec.mode == "ring":
+        return replace(spec, history=known), notice
+    changes = call_with_retries(lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir)
+    known = history.with_records(known, spec.run, history.of_lineage(changes, (spec.first_run, spec.resume_run)))
+    if request is not None and known.pending:
+        usable = candidates(listed, after=spec.resume_run)
+        if request.rollback_to is not None:
+            target = rollback_target(usable, request.rollback_to)
+            notice = f"rolling back run {spec.resume_run} to step {target.step}, checkpoint {target.checkpoint}"
+        latest_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
+        history.skipped_after(request, known.skipped_steps, latest_step)
+    elif request is not None:
+        notice += (
+            f"; an earlier run of this command has already applied {history.format_flags(request)} (to roll back "
+            f"again, pass --resume {spec.resume_run})"
+        )
+    if known.skipped_steps:
+        notice += f"; recorded steps to skip: {known.skipped_steps}"
+    return replace(spec, history=known), notice

@@ -1,0 +1,93 @@
+"""An operator restarts a job with new code, rolls it back and skips steps."""
+
+from __future__ import annotations
+
+import shutil
+
+from support.launchers import Sandbox
+from support.restart_jobs import READY
+
+WITHOUT_STATE = """
+import os, time, package
+print("version", package.VERSION, "restarts", os.environ["TORCHELASTIC_RESTART_COUNT"])
+while package.VERSION == 1:
+    time.sleep(0.05)
+"""
+WITH_STATE = """
+import os, time, torch, torch.distributed as dist, reknit
+dist.init_process_group("gloo")
+is_faulty = os.path.exists("faulty")
+model = torch.nn.Linear(1, 1, bias=False).requires_grad_(False)
+model.weight.zero_()
+for step in reknit.State(model=model, snapshot_every=10).loop(range(1, 2001)):
+    model.weight += -step if is_faulty and step > 400 else step
+    print(f"completed {step}.")
+    if step == 403 and os.path.exists("crash"):
+        raise reknit.runtime.errors.UsageError("crash")
+    dist.barrier()
+    if step >= 800 and not os.path.exists("finish"):
+        time.sleep(0.3)
+print("sum", int(model.weight))
+"""
+RUN = ("run", "--job", "t", "--nproc-per-node", "2", "--checkpoint-every-steps", "400")
+TOTAL = sum(range(1, 2001))
+
+
+def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
+    (sandbox.directory / "site-packages").mkdir()
+    package = sandbox.script("site-packages/package.py", "VERSION = 1")
+    sandbox.script("train.py", WITHOUT_STATE)
+    env = sandbox.env | {"PYTHONPATH": str(package.parent)}
+    run = sandbox.start("run", "--job", "t", "--max-restarts", "0", "train.py", env=env)
+    run.until(READY)
+    assert "reknit.State" in sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2).shown
+    package.write_text("VERSION = 22")
+    sandbox.call("restart", "--job", "t")
+    assert run.wait() == 0, run.shown
+    assert "version 22 restarts 0" in run.shown
+
+
+def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", WITH_STATE)
+    sandbox.open("faulty")
+    command = (*RUN, "--checkpoint-dir", "saved", "--on-resume-mismatch", "stop", "train.py")
+    run = sandbox.start(*command)
+    run.until("completed 815.")
+    assert "400, 800" in sandbox.call("restart", "--job", "t", "--rollback-to", "500", code=2).shown
+    sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2)
+    next(sandbox.directory.glob("saved/t/step-00000800-*/chunk-00000-*")).write_bytes(b"damaged")
+    assert "refused" in sandbox.call("restart", "--job", "t", "--rollback-to", "800", code=2).shown
+    run.until("from memory, repeating 0 completed steps")
+    run.until("reknit: resume ")
+
+    (sandbox.directory / "faulty").unlink()
+    sandbox.open("crash")
+    sandbox.call("restart", "--job", "t", "--rollback-to", "400", "--skip-steps", "1500-1501")
+    assert run.wait() == 1, run.shown
+    assert "UsageError: crash" in run.shown
+    rows = sandbox.json("checkpoints", "ls", "--job", "t")
+    assert {row["state"] for row in rows if row["step"] >= 800} == {"abandoned"}
+
+    shutil.rmtree(sandbox.home)
+    (sandbox.directory / "crash").unlink()
+    sandbox.open("finish")
+    assert f"sum {TOTAL - 1500 - 1501}" in sandbox.call(*command).shown
+
+
+def test_repeated_command_rolls_back_completed_run_once(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", WITH_STATE)
+    for gate in "faulty", "finish":
+        sandbox.open(gate)
+    sandbox.call(*RUN, "--keep", "9", "train.py")
+    for gate in "faulty", "finish":
+        (sandbox.directory / gate).unlink()
+    command = (*RUN, "--on-resume-mismatch", "stop", "--rollback-to", "400", "train.py")
+    run = sandbox.start(*command)
+    run.until("completed 812.")
+    sandbox.call("stop", "--job", "t")
+    run.wait()
+    sandbox.open("finish")
+    shown = sandbox.call(*command).shown
+    assert "already applied --rollback-to 400" in shown
+    assert "completed 812." not in shown
+    assert f"sum {TOTAL}" in shown

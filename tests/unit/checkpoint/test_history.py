@@ -1,0 +1,137 @@
+"""Every reader of the checkpoint directory honors the recorded rollbacks and skips."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from reknit.checkpoint.history_file import change_path
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.lookup import find_listed
+from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.checkpoint.record_file import write_record
+from reknit.events import (
+    History,
+    HistoryChanged,
+    HistoryRequest,
+    JobRestartRequested,
+    JobSubmitted,
+    RunRemembered,
+    StepRanges,
+)
+from reknit.launcher.history_options import create_request
+from reknit.launcher.submission import choose_starting_point
+from reknit.run import history
+from reknit.run.memory import remember
+from reknit.run.resume import RunRecord
+from reknit.runtime.errors import UsageError
+from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.decide import Catalog
+from reknit.status import requests
+from reknit.status.status import Status
+
+SKIPPED = StepRanges.parse("25")
+REQUEST = HistoryRequest(id="first", rollback_to=20, skip_steps=SKIPPED, resume="auto")
+CHANGED = HistoryChanged(run="b", generation=3, request=REQUEST, skipped_steps=SKIPPED, previous_step=40)
+
+
+def save(root: Path, run: str, step: int, generation: int = 1) -> None:
+    """Commit a checkpoint of run `a`, or of run `b`, which has resumed it."""
+    manifest = Manifest(
+        checkpoint=f"{run}-g{generation}n{step}",
+        number=len(list_manifests(root, "j")) + 1,
+        job="j",
+        run=run,
+        step=step,
+        generation=generation,
+        index=StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash=""),
+        chunks=(StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash=""),),
+        parent="b-deleted" if run == "b" else "",
+        earlier_runs=("a",) if run == "b" else (),
+    )
+    (root / "j" / manifest.directory).mkdir(parents=True)
+    write_manifest(root / "j" / manifest.directory, manifest)
+
+
+@pytest.fixture
+def rolled_back(tmp_path: Path) -> Path:
+    for run, step in ("a", 10), ("a", 20), ("a", 30), ("b", 40):
+        save(tmp_path, run, step)
+    change = history.RecordedChange(event=CHANGED, runs=("a", "b"), target_number=2)
+    write_record(change_path(tmp_path / "j", 1), msgspec.json.encode(change), overwrite=False)
+    return tmp_path
+
+
+def submit(root: Path, request: HistoryRequest | None, *, completed: bool = False, latest: bool = False) -> History:
+    last = RunRecord(run="b", script="t", resume_run="a", first_run="a", history_request=REQUEST, completed=completed)
+    spec = JobSubmitted("c", "t", mode="restart", checkpoint_dir=str(root), history_request=request, resume=latest)
+    return choose_starting_point(spec, "j", last, automatic=True)[0].history
+
+
+def test_rollback_abandons_delayed_commits_but_not_the_new_history(rolled_back: Path) -> None:
+    save(rolled_back, "b", 50)
+    assert find_listed("latest", lambda: (str(rolled_back), "j")).manifest.step == 20
+    save(rolled_back, "b", 30, generation=3)
+    assert [item.manifest.step for item in candidates(list_manifests(rolled_back, "j"))] == [30, 20, 10]
+    assert find_listed("30", lambda: (str(rolled_back), "j")).manifest.run == "b"
+
+
+@pytest.mark.parametrize("latest", [False, True])
+def test_resume_inherits_skips(rolled_back: Path, latest: bool) -> None:
+    assert submit(rolled_back, None, latest=latest) == History(skipped_steps=SKIPPED)
+
+
+def test_run_from_scratch_inherits_nothing(rolled_back: Path) -> None:
+    assert submit(rolled_back, None, completed=True) == History()
+
+
+def test_repeated_command_rolls_back_again_only_after_completion(rolled_back: Path) -> None:
+    request = create_request(20, "25", resume="auto")
+    assert submit(rolled_back, request).pending == ()
+    assert submit(rolled_back, request, completed=True).pending == (request,)
+
+
+@pytest.mark.parametrize(("rollback_to", "skip_steps"), [(15, None), (30, None), (None, "5-20,99"), (10, "10")])
+def test_submission_is_refused(rolled_back: Path, rollback_to: int | None, skip_steps: str | None) -> None:
+    with pytest.raises(UsageError):
+        submit(rolled_back, create_request(rollback_to, skip_steps, resume="auto"))
+
+
+def test_abandoned_checkpoints_expire_once_they_are_replaced(rolled_back: Path) -> None:
+    save(rolled_back, "b", 21, generation=3)
+    assert not clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() & {"a-g1n30", "b-g1n40"}
+    save(rolled_back, "b", 22, generation=3)
+    assert clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() >= {"a-g1n30", "b-g1n40"}
+
+
+def test_retention_keeps_target_of_pending_rollback(tmp_path: Path) -> None:
+    for step in 10, 20, 30:
+        save(tmp_path, "a", step)
+    catalog = Catalog(history=History(pending=(REQUEST,)))
+    assert clean_up_checkpoints(tmp_path, "j", "a", keep=1, catalog=catalog).keys() == {"a-g1n10"}
+
+
+def test_launcher_remembers_history_for_a_new_event_log() -> None:
+    memory = remember(RunRemembered(JobSubmitted("b", "t")), JobRestartRequested("b", "", REQUEST))
+    assert memory.spec.history.pending == (REQUEST,)
+    remembered = remember(memory, CHANGED).spec.history
+    assert (remembered.pending, remembered.skipped_steps) == ((), SKIPPED)
+    assert [remembered.abandons(generation) for generation in (1, 3)] == [True, False]
+
+
+def test_restart_is_refused_in_ring_mode() -> None:
+    with pytest.raises(UsageError, match="ring mode"):
+        requests.restart(Status("j", mode="ring"), None)
+
+
+@pytest.mark.parametrize(("text", "expected"), [("40,26-30, 28", "25-30,40"), ("25", "25"), ("none", "none")])
+def test_skips_are_merged_or_cleared(text: str, expected: str) -> None:
+    assert str(history.skipped_after(create_request(None, text), SKIPPED, latest_step=27)) == expected
+
+
+@pytest.mark.parametrize("text", ["0", "5-3", "-1", "1,", "a"])
+def test_invalid_steps_are_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="expected"):
+        StepRanges.parse(text)

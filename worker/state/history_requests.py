@@ -1,0 +1,208 @@
+"""Applies an operator's rollbacks and skips when the ranks start. See docs/design/rollback.md.
+
+Only the ranks can verify that they are able to continue as requested, so nothing is recorded before they have done so.
+"""
+
+from __future__ import annotations
+
+import functools
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from reknit.checkpoint.deadline import call_with_retries, call_within
+from reknit.checkpoint.history_file import change_path, read_changes
+from reknit.checkpoint.latest import candidates, rollback_target, run_of_listed
+from reknit.checkpoint.lineage import ancestry
+from reknit.checkpoint.local_cache import fetch_file, list_checkpoints
+from reknit.checkpoint.manifest import Manifest, check_file, directory_name, hash_file
+from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.record_file import write_record
+from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.step_record import remove_step_record
+from reknit.checkpoint.storage import StoragePath
+from reknit.config.child_process_env import RunContext
+from reknit.events import CheckpointCommitted, History, HistoryChanged, HistoryChangeRefused, HistoryRequest
+from reknit.run import history
+from reknit.run.history import RecordedChange
+from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable, UsageError
+from reknit.worker.process import agent_channel
+
+from .checkpoints.source import CheckpointSource
+from .group import Group
+from .saved import SavedState
+from .snapshots import header
+
+T = TypeVar("T")
+
+
+class _Refused(Exception):
+    """All ranks have agreed not to apply a request."""
+
+
+class HistoryRequests:
+    """Applies the pending requests of one attempt.
+
+    Args:
+        is_trainer: Whether a Trainer runs the script's first training.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        agent: socket.socket,
+        attached: agent_channel.Attached,
+        context: RunContext,
+        *,
+        is_trainer: bool,
+    ) -> None:
+        self._group = group
+        self._agent = agent
+        self._attached = attached
+        self._context = context
+        self._is_trainer = is_trainer
+        self._history = attached.history
+        self._runs = {context.run, context.resume_run, context.first_run} - {""}
+
+    def apply(self) -> agent_channel.Attached:
+        """Return the agent's reply with the resulting history, which is the same on all ranks. This is collective.
+
+        Raises:
+            UsageError: If the request of `reknit run` is refused. A running job continues unchanged instead.
+        """
+        ours = self._current_history() if self._group.rank == 0 else None
+        self._history = self._group.all_gather(ours, History | None)[0]
+        for request in self._history.pending:
+            self._publish(self._decide(request))
+        return self._attached.with_history(self._history)
+
+    def _current_history(self) -> History:
+        """Add the changes that an earlier attempt has recorded, but that may be missing from the event log."""
+        changes = []
+        if self._history.pending:
+            changes = self._retrying(self._read_changes)
+        elif self._history.may_be_stale:
+            with suppress(CheckpointError, StoreUnreachable):  # A resume from memory must survive an outage.
+                changes = call_within(self._read_changes, self._context.checkpoint_dir)
+        changes = history.of_lineage(changes, self._runs)
+        for change in changes:
+            if change.event.request in self._history.pending:
+                self._publish(change.event)
+        return history.with_records(self._history, self._context.run, changes)
+
+    def _decide(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
+        is_first = self._group.rank == 0
+        try:
+            change: RecordedChange = self._agree(lambda: self._plan(request) if is_first else None, RecordedChange)
+            self._agree(lambda: self._verify(change.event.target), None)
+            self._agree(lambda: self._record(change) if is_first else None, None)
+        except _Refused as error:
+            reason = f"refused {history.format_flags(request)}: {error}"
+            if request.is_from_submission:
+                raise UsageError(reason, hint="no state was lost; change or remove the option") from None
+            self._group.report(f"warning: {reason}; training continues from the latest state")
+            return HistoryChangeRefused(run=self._context.run, request=request, reason=reason)
+        self._group.report(history.describe_change(change.event))
+        return change.event
+
+    def _agree(self, work: Callable[[], object], kind: Any) -> Any:
+        """Return the result of rank 0, unless a rank objects. After an outage, the next attempt decides instead."""
+        result = None
+        problem = None
+        try:
+            result = work()
+        except StoreUnreachable:
+            raise
+        except (CheckpointError, StateError, UsageError) as error:
+            problem = f"{error}; {error.hint}" if error.hint else str(error)
+        except OSError as error:
+            problem = str(error)
+        if problem := next(filter(None, self._group.all_gather(problem, str | None)), None):
+            raise _Refused(problem)
+        return None if kind is None else self._group.all_gather(result, kind | None)[0]
+
+    def _plan(self, request: HistoryRequest) -> RecordedChange:
+        context = self._context
+        if request.skip_steps and self._is_trainer:
+            raise UsageError("only state.loop() can skip steps, but this script uses a Trainer")
+        listed = self._retrying(lambda: list_checkpoints(context.checkpoint_dir, context.job))
+        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        target = None if request.rollback_to is None else rollback_target(usable, request.rollback_to)
+        saved_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
+        latest_step = max([saved_step, *self._snapshot_steps()])
+        event = HistoryChanged(
+            run=context.run,
+            generation=self._attached.generation,
+            request=request,
+            skipped_steps=history.skipped_after(request, self._history.skipped_steps, latest_step),
+            previous_step=latest_step,
+            target=None if target is None else self._describe(target),
+        )
+        manifests = [item.manifest for item in listed if item.manifest is not None]
+        runs = {earlier for run in self._runs for earlier in ancestry(manifests, run)}
+        return RecordedChange(
+            event=event, runs=tuple(sorted(runs)), target_number=None if target is None else target.number
+        )
+
+    def _describe(self, target: Manifest) -> CheckpointCommitted:
+        path = str(self._directory / target.directory)
+        return CheckpointCommitted(target.checkpoint, target.step, path, target.bytes, seconds=0.0)
+
+    def _snapshot_steps(self) -> Sequence[int]:
+        steps = []
+        for path in self._attached.files.values():
+            with suppress(OSError), Path(path).open("rb") as file:
+                part = header.read(file.fileno())
+                if part is not None and not self._history.abandons(part.generation):
+                    steps.append(part.step)
+        return steps
+
+    def _verify(self, target: CheckpointCommitted | None) -> None:
+        """Check this rank's share of the files, because a rollback to a damaged checkpoint would lose the run."""
+        if target is None:
+            return
+        path = self._directory / directory_name(target.step, target.checkpoint)
+        source = CheckpointSource(path)
+        for stored in source.manifest.files[self._group.rank :: self._group.size]:
+            check_file(path.name, stored, *self._retrying(functools.partial(hash_file, fetch_file(path, stored))))
+        with closing(SavedState(source, self._group.rank, self._group.size)) as saved:
+            saved.check_world_size()
+
+    def _record(self, change: RecordedChange) -> None:
+        context = self._context
+        records = RunRecords(self._directory.parent, context.job)
+
+        def append() -> None:
+            if self._attached.event_log:
+                records.wait_for_term(context.run, self._attached.event_log)
+            for item in list_checkpoints(context.checkpoint_dir, context.job):
+                if run_of_listed(item) in change.runs:  # The steps after this checkpoint are now meant to differ.
+                    remove_step_record(item.path)
+            while change not in (changes := self._read_changes()):
+                path = change_path(self._directory, len(changes) + 1)
+                write_record(path, msgspec.json.encode(change), overwrite=False)
+
+        try:
+            self._retrying(append)
+        except (CheckpointError, OSError):
+            if change not in self._retrying(self._read_changes):  # A change that readers see cannot be refused.
+                raise
+
+    def _publish(self, event: HistoryChanged | HistoryChangeRefused) -> None:
+        self._history = history.with_event(self._history, self._context.run, event)
+        if self._group.rank == 0:
+            agent_channel.send(self._agent, agent_channel.HistoryDecided(event))
+
+    @functools.cached_property
+    def _directory(self) -> StoragePath:
+        return storage_path(self._context.checkpoint_dir) / self._context.job
+
+    def _read_changes(self) -> list[RecordedChange]:
+        return read_changes(self._directory)
+
+    def _retrying(self, work: Callable[[], T]) -> T:
+        return call_with_retries(work, self._context.checkpoint_dir)
