@@ -6,7 +6,7 @@ import numbers
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
 from reknit.config.child_process_env import WORKER
@@ -96,12 +96,14 @@ class Recorder:
         step: The number of steps that ``State`` has counted on the host, or None without it.
         goal: The name of the metric of ``--keep-best``, or an empty string.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
+        on_loss: Receives each logged loss during a replay, for which ``reknit.log`` then waits.
     """
 
     def __init__(self) -> None:
         self.step: int | None = None
         self.goal = ""
         self.evaluation: float | None = None
+        self.on_loss: Callable[[float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         self._taken: dict[str, LoggedValue] = {}
         self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
@@ -109,6 +111,8 @@ class Recorder:
 
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
+        if name == "loss" and self.on_loss is not None:
+            self.on_loss(value if isinstance(value, float) else float(value.item()))
         if name == self.goal:
             value = self.evaluation = value if isinstance(value, float) else float(value.item())
         if name not in self._next_copy_at and not self._accept(name):

@@ -35,6 +35,7 @@ class CapturedState:
     tensors: list[torch.Tensor]
     optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
     indices: Mapping[Any, int]  # The index of each tensor, by its `identity`.
+    checksums: list[int] | None = None  # Those of the tensors, if they have already been computed.
 
 
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:

@@ -29,6 +29,7 @@ from . import schedule
 from .accumulation_wait import AccumulationWait
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
+from .checksums import checksums
 from .ddp.bucket_order import BucketOrders
 from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
@@ -42,6 +43,7 @@ from .items import Items
 from .keep_best import KeepBest
 from .milestones import Milestones
 from .optimizer_steps import OptimizerSteps
+from .numerics.guard import NumericalGuard
 from .options import Options
 from .restore_order import restore_order
 from .saved import SavedState, Source
@@ -128,7 +130,14 @@ class Coordinator:
         self._idle_seconds = 0.0  # For how long the accelerator is idle between a recorded step and the next step.
         self.keep_best = KeepBest(self._context.keep_best, self.group)
         self._check = ResumeCheck(items, self.group, agent, attached, self._context)
-        self._record: CheckpointRecord | None = None  # That of the latest checkpoint, while it needs further steps.
+        self._record: CheckpointRecord | None = None  # That of the latest checkpoint.
+        self.guard = NumericalGuard(
+            self.group,
+            agent,
+            attached,
+            confirm_reads=lambda: check_process_groups(self._queue.device),
+            before_rollback=self._prepare_rollback,
+        )
         self.sigterm = DeferredSigterm(self._is_terminating)
         self._terminating = False
         self._server_changes: collections.deque[agent_channel.ServerChanged] = collections.deque()
@@ -173,6 +182,7 @@ class Coordinator:
         else:  # A Trainer creates the coordinator before it has wrapped its model.
             self._servers = self._connect_servers(self._hooks, self._attached)
         self._has_started = True
+        self.guard.start_training(items)
         self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
         self._snapshot_durations.clear()
@@ -190,6 +200,9 @@ class Coordinator:
 
         def copy() -> RankState:
             check_process_groups(self._queue.device)  # The copy would wait for a failed collective.
+            self.guard.read({})
+            if not on_all_ranks:
+                self.guard.judge_alone(self._step + 1)  # The loop may have been left within a step.
             with nullcontext() if may_communicate else _torch_compat.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
                 live = self._capture(locate)
             state = copy_to_host(live)
@@ -198,10 +211,13 @@ class Coordinator:
 
         if not (self._stopped or self._terminating or self.trainings.is_skipped or sys.is_finalizing()):
             self.trainings.hold(copy)
+            if on_all_ranks:
+                self.guard.judge(self._step + 1)
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory. This is not collective."""
         self._use(Items({}))
+        self.guard.end_training()
 
     def _use(self, items: Items) -> None:
         self._items = items
@@ -210,6 +226,7 @@ class Coordinator:
 
     def _save_previous_training(self) -> None:
         if (held := self.trainings.take_held()) is not None:
+            self.guard.judge(self._step + 1)
             self._save_result(lambda: held, self._measure_at_end(), evaluation={}, planned=True)
         has_memory = self.group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes))
         if not has_memory and not self._finish_saving():
@@ -330,6 +347,7 @@ class Coordinator:
         if first:
             self._queue.use(self._items.accelerator())
         publish_step(self._step_counter, self._queue, self._step)
+        self.guard.step_completed(self._step)
         is_recorded = self._is_recorded(self._step)
         if first or is_recorded:
             self._queue.wait()
@@ -344,7 +362,8 @@ class Coordinator:
             self._conclude_check()
         evaluated = resumable and self.keep_best.is_pending
         # The result of a collective that has failed on another rank can reach this rank through a second process group.
-        confirms_digests = (self._has_accelerator or self._record is not None) and self._is_digest_due(self._step)
+        extends_record = self._record is not None and not self._record.is_complete
+        confirms_digests = (self._has_accelerator or extends_record) and self._is_digest_due(self._step)
         is_scheduled = self._step >= self._next_coordination or self._check.is_test_due(self._step)
         if first or evaluated or confirms_digests or is_scheduled:
             with self.keep_best.explaining_delay() if evaluated else nullcontext():
@@ -378,7 +397,8 @@ class Coordinator:
         measured = self._measure_at_end()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
-        self._save_result(lambda: self._capture(locate), measured, evaluation=evaluation, planned=resumable)
+        self._save_result(lambda: self._capture_checked(locate), measured, evaluation=evaluation, planned=resumable)
+        self.guard.conclude_replay(self._step)
 
     def _measure_at_end(self) -> schedule.Measurements:
         self._queue.wait_for_current_stream()
@@ -413,6 +433,8 @@ class Coordinator:
         self._finish_saving()
 
     def _before_exit(self, exit_code: int) -> None:
+        if exit_code == 0 and not self._stopped:
+            self.guard.conclude_replay()
         if exit_code == 0 and self._lacks_final_save:
             self.group.report(
                 "the training loop was left early, so reknit's latest checkpoint may be older than the final weights"
@@ -430,7 +452,12 @@ class Coordinator:
         """Read the first intact snapshot that takes precedence over the checkpoints."""
         if not (complete := complete_snapshots(self._memory.copies)):
             return None
-        preferred = choose(complete, self.group.size, fixed_interval=bool(self._intervals.snapshot_steps))
+        preferred = choose(
+            complete,
+            self.group.size,
+            fixed_interval=bool(self._intervals.snapshot_steps),
+            is_rollback=self.guard.replay is not None,
+        )
         headers = [copies[0].part for copies in complete.values()]
         for part in restore_order(headers, self._checkpoints.latest_position(), preferred=preferred):
             if part.training > self.trainings.number:
@@ -498,10 +525,12 @@ class Coordinator:
                 f"step with {format_count(saved.world_size, 'rank')}"
             )
         self._start_at(saved.step)
+        self.guard.resume(saved.description)
 
     def _start_at(self, step: int) -> None:
         self._step = self._snapshot_step = self._checkpoint_step = step
         self._timer.start_step = step
+        self.guard.good_step = step
         self._step_counter.store(step)
         recorder.step = step
 
@@ -525,10 +554,19 @@ class Coordinator:
         """Store the digests of a step that all ranks have completed without a failed collective."""
         if self._has_accelerator:
             self._memory.record(self._step, digests)
-        if self._record is not None:
+        if self._record is not None and not self._record.is_complete:
             self._record.add(self._step, digests)
-            if self._record.is_complete:
-                self._record = None
+
+    def _prepare_rollback(self) -> None:
+        """Secure the latest good state, and discard the digests of the suspect steps that followed it."""
+        self._memory.discard_digests()
+        with self._step_counter.saving():
+            self._memory.wait_for_replication()
+            self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+            if self._record is not None:
+                self._record.discard_after(self.guard.good_step)
+        self._end_final_save(is_saved=False)
+        self.group.barrier()
 
     def _conclude_check(self) -> None:
         if self._check.conclude():
@@ -596,7 +634,8 @@ class Coordinator:
             requested_step=self._requested_step,
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
-            testing=self._check.is_testing,
+            testing=self._check.is_testing or self.guard.is_replaying(self._step),
+            non_finite_loss=self.guard.needs_early_check(),
             evaluated=self.keep_best.is_pending,
             not_evaluated=not self.keep_best.is_pending,
             saver_running=self._saver == "running",
@@ -641,6 +680,8 @@ class Coordinator:
     def _meet(self, locate: Locate, measured: schedule.Measurements) -> None:
         if measured.mismatch:
             self._conclude_check()
+        if measured.non_finite_loss:
+            self.guard.check(self._step)
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         with self._step_counter.saving():
@@ -661,7 +702,7 @@ class Coordinator:
             evaluation = self.keep_best.take() if measured.evaluated else {}
             with self._step_counter.saving():
                 self._snapshot(
-                    lambda: self._capture(locate),
+                    lambda: self._capture_checked(locate),
                     checkpoint=plan.checkpoint,
                     evaluation=evaluation,
                     planned=plan.stop or starts_test,
@@ -702,6 +743,14 @@ class Coordinator:
         position, values = locate()
         return RankState(capture(self._items, {**self._items.values, LOOPS: values}), position)
 
+    def _capture_checked(self, locate: Locate) -> RankState:
+        """Return the state with its checksums. If the state is suspect, the ranks roll back instead."""
+        captured, position = self._capture(locate)
+        computed = checksums(captured.tensors)
+        self.guard.read({key: computed[index] for key, index in captured.indices.items()})
+        self.guard.judge(self._step)
+        return RankState(dataclasses.replace(captured, checksums=computed), position)
+
     def _snapshot(
         self,
         read: Callable[[], RankState],
@@ -735,6 +784,7 @@ class Coordinator:
         if is_first_of_training and self.group.rank == 0 and (warning := describe_unsaved(self._items, captured)):
             self.group.report(warning)
         description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
+        description = self.guard.annotate(description)
         contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
         check_process_groups(self._queue.device)
@@ -747,6 +797,8 @@ class Coordinator:
         elif checkpoint:
             self._checkpoints.finish()  # The node may not have enough memory for a second private copy.
             written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
+        if self._intervals.in_memory or checkpoint:
+            self.guard.good_step = self._step
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
         self._snapshot_durations.append(self._snapshot_at - start_time - self._memory.allocation_seconds)
         # An outage of 30 s during one snapshot must not postpone the next one by half an hour.

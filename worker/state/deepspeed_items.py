@@ -68,7 +68,11 @@ class EngineState:
         """Return the weights and the master weights that this rank owns, without gathering them."""
         if self._unsupported_feature():
             return []
-        return [*self._weights().values(), *_deepspeed_compat.master_weights(self._engine.optimizer)]
+        return [*self._weights().values(), *self.master_weights()]
+
+    def master_weights(self) -> list[torch.Tensor]:
+        """Return the partitions that this rank's optimizer updates."""
+        return [] if self._unsupported_feature() else _deepspeed_compat.master_weights(self._engine.optimizer)
 
     def is_accumulating(self) -> bool:
         """Return whether DeepSpeed holds accumulated gradients, which :meth:`state_dict` omits."""

@@ -42,3 +42,5 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
     optimizers: dict[str, SavedOptimizer] = {}
     conditions: dict[str, str] = {}  # See `verification/conditions.py`.
+    tolerated: dict[str, int] = {}  # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
+    is_finite: bool = True  # Whether all other tensors of modules and optimizers are finite, on all ranks.

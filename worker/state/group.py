@@ -61,6 +61,23 @@ class Group:
             self._work.wait()
         return tensor.tolist()
 
+    def total(self, value: int) -> int:
+        """Return the sum of a 64-bit integer over all ranks."""
+        tensor = torch.tensor([value], dtype=torch.int64, device="cpu")
+        if self.size > 1:
+            self._work = dist.all_reduce(tensor, group=self._group, async_op=True)
+            self._work.wait()
+        return int(tensor)
+
+    def broadcast(self, value: object, kind: Any, *, source: int) -> Any:
+        """Return the ``value`` of the rank ``source``, which must be of the type ``kind``."""
+        if self.size == 1:
+            return value
+        data, sizes = self._padded(value if self.rank == source else None)
+        self._work = dist.broadcast(data, source, group=self._group, async_op=True)
+        self._work.wait()
+        return msgpack_codec.decode(data[: sizes[source]].numpy().data, kind)
+
     def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all ranks."""
         return not self.maximum([not condition])[0]

@@ -58,7 +58,7 @@ class HeldModules:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Copy the saved tensors, which may be on the host, into the current ones."""
-        for engine in filter(deepspeed_items.is_engine, self._modules().values()):
+        for engine in filter(deepspeed_items.is_engine, self.modules().values()):
             engine.empty_partition_cache()  # Gathered weights would become stale.
         for path, tensors in self._tensors().items():
             if path in saved["modules"]:
@@ -128,7 +128,7 @@ class HeldModules:
                 "not saved; create it with the same weights at every start, or pass it to State",
             )
 
-    def _modules(self) -> dict[str, Any]:
+    def modules(self) -> dict[str, Any]:
         """Return each held module that is not part of a declared one. The script may replace them during training."""
         declared = (item for item in self._declared.values() if isinstance(item, nn.Module))
         seen = {id(part) for module in declared for part in module.modules()}
@@ -144,7 +144,7 @@ class HeldModules:
     def _tensors(self) -> dict[str, dict[str, torch.Tensor]]:
         """Return the parameters and buffers that can be saved, by module and name."""
         found = {}
-        for path, module in self._modules().items():
+        for path, module in self.modules().items():
             _reshard(module)
             declared = optimizers.saved_parameters(self._declared)
             named = (*module.named_parameters(), *module.named_buffers())

@@ -271,6 +271,15 @@ def _uses_fsdp1(item: Any) -> bool:
     return any(isinstance(part, kinds) for part in parts)
 
 
+def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the path and the value of each tensor in nested containers, such as a batch or an optimizer's state."""
+    if isinstance(value, torch.Tensor):
+        yield path, value
+    elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
+        for key, element in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from nested_tensors(element, f"{path}.{key}", depth + 1)
+
+
 def _contained_tensors(item: Any, depth: int) -> Iterator[torch.Tensor]:
     if depth and isinstance(item, torch.Tensor):
         yield item

@@ -50,7 +50,8 @@ class Measurements:
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
-    testing: float = 0.0  # A resume test is running, so only a stop or an evaluation may cause a snapshot.
+    testing: float = 0.0  # In a resume test or a replay, only a stop or an evaluation may cause a snapshot.
+    non_finite_loss: float = 0.0  # A rank has logged such a loss, so the state is checked before the next snapshot.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
     not_evaluated: float = 0.0  # A rank has not.
     saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.

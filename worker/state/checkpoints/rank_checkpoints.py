@@ -214,7 +214,7 @@ class Checkpoints:
         for one in written:
             places = plan.places(one.part.rank)
             snapshot = dataclasses.replace(empty, memory=one.data.data, chunk_places=places)
-            shares.append(Share(snapshot, list(places), one.has_finite_parameters))
+            shares.append(Share(snapshot, list(places), one.is_finite))
         pending = PendingCheckpoint(
             checkpoint=checkpoint_id(self._context.run, generation, number, saver),
             step=step,

@@ -134,6 +134,7 @@ class Loops:
         self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
         self.report = coordinator.group.report
+        self.guard = coordinator.guard
         self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
 
     def has_saved_state(self) -> bool:
@@ -227,6 +228,8 @@ class Loops:
         context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
         order = DataOrder(context, iterable, self._open[-1].order if depth else None, len(siblings))
         loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay)
+        if self.guard.replay is not None:
+            order.digest.keep_indices()
         siblings.append(None)
         self._open.append(loop)
         try:
@@ -258,6 +261,8 @@ class Loops:
         loop.at_iteration = self._moment() if encloses_loops else None
         loop.inner_loops = []
         self._coordinator.iteration_starts(item)
+        if self.guard.replay is not None:
+            self.guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
         return item
 
     def mark_iteration(self, loop: Loop) -> None:
@@ -287,6 +292,8 @@ class Loops:
                 hint="restore its previous number of steps or epochs, or start a new run with --resume never",
             )
         self._coordinator.keep_best.discard()
+        if self._saved is None:
+            self.guard.step_starts()
 
     def save_end(self, loop: Loop, *, resumable: bool) -> None:
         """Write a checkpoint after an outermost loop has ended. See :meth:`Coordinator.loop_ended`."""

@@ -20,6 +20,7 @@ _SAMPLING_FACTOR = 4  # The items 1, 4, 16 and so on are hashed, which are ten o
 _MAX_FIELDS = 16
 _MAX_NESTING = 4
 _MAX_PREFETCHED = 4096
+_MAX_KEPT_BATCHES = 256
 
 Marks = dict[int, dict[str, int]]
 """The digest of each field of an item, by the item's position. Positions count from 1."""
@@ -64,6 +65,22 @@ class OrderDigest:
         self._after_first_item: object = None
         self._comparable: Marks = {}
         self._has_ended = False
+        self._recent_indices: collections.deque[Any] = collections.deque(maxlen=0)
+
+    def keep_indices(self) -> None:
+        """Enable :meth:`samples`, before the first index is observed."""
+        self._recent_indices = collections.deque(maxlen=_MAX_KEPT_BATCHES)
+
+    def samples(self, position: int) -> list[int]:
+        """Return the dataset indices of a recent item, or an empty list if they are unknown or are not integers."""
+        prefetched = self._position - position
+        if not 0 <= prefetched < len(self._recent_indices):
+            return []
+        indices = self._recent_indices[-1 - prefetched]
+        with suppress(TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
+            plain: list[int] | int = msgspec.msgpack.decode(self._encoder.encode(indices), type=list[int] | int)
+            return plain if isinstance(plain, list) else [plain]
+        return []
 
     def expect(self, saved: SavedOrder) -> None:
         """Prepare :meth:`conclude`, before the consumed items are skipped."""
@@ -105,6 +122,7 @@ class OrderDigest:
         self._position += 1
         with suppress(TypeError, ValueError, OverflowError, RecursionError):  # An index can be any object.
             self._hasher.update(self._encoder.encode(indices))
+        self._recent_indices.append(indices)
         self._recent.append(self._hasher.intdigest())
         is_expected = self._expected is not None and self._position in self._expected["marks"]
         if self._position == 1 or is_expected:

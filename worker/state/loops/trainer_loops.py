@@ -41,6 +41,7 @@ class TrainerLoops:
         self.is_skipped = loops.is_skipped
         """Whether the training only restores its final state, because the saved run is in a later one."""
         self._loops = loops
+        loops.guard.can_skip_steps = False
         self._epochs: Loop | None = None
         self._batches: Loop | None = None
         self.report: Callable[[str], None] = loops.report

@@ -38,11 +38,9 @@ class WrittenPart:
         """The description as it is stored in the part."""
         return self.data[self.part.description_offset :][: self.part.description_size].tobytes()
 
-    def has_finite_parameters(self) -> bool:
-        """Return whether the pieces of parameters in this part contain neither NaN nor Inf."""
-        parameters = [self.description.tensors[index] for index in self.description.parameters]
-        pieces = staging.pieces_of(parameters, self.part.slices)
-        return all(staging.is_finite(self.data, piece, parameters[piece.tensor].dtype) for piece in pieces)
+    def is_finite(self) -> bool:
+        """Return whether the snapshot has passed the check for non-finite values."""
+        return self.description.is_finite
 
 
 class PartContents:
@@ -60,7 +58,7 @@ class PartContents:
         stored = [
             msgspec.structs.replace(entry, checksum=checksum, device_checksum=uses_device_checksum(tensor))
             for entry, tensor, checksum in zip(
-                description.tensors, self._tensors, checksums(self._tensors), strict=True
+                description.tensors, self._tensors, captured.checksums or checksums(self._tensors), strict=True
             )
         ]
         buckets = sharing.make_buckets(stored)

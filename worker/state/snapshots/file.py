@@ -92,6 +92,12 @@ class SnapshotFile:
             self._records += 1
         _COUNTS.pack_into(self._map, _JOURNAL, step, self._records)
 
+    def discard_digests(self) -> None:
+        """Remove the digests from the journal."""
+        last_step, _ = _COUNTS.unpack_from(self._map, _JOURNAL)
+        self._records = 0
+        self.record(last_step, None)
+
     def metadata(self) -> bytes:
         """Return a copy of everything that precedes the data."""
         return self._map[:DATA]

@@ -13,6 +13,8 @@ from typing import NamedTuple
 import msgspec
 
 _MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
+NAN_MARK = 0xFFFFFF << 40
+"""The bits that are set in the digest of weights that contain NaN."""
 
 SnapshotId = tuple[int, int]
 """A snapshot's membership generation and its number within that generation. Later snapshots compare greater."""
@@ -72,6 +74,11 @@ class StepDigests(NamedTuple):
     declared_generators: int
     weights: int  # The parameters and their gradients.
 
+    @property
+    def has_nan(self) -> bool:
+        """Whether a parameter or a gradient contained NaN."""
+        return self.weights & NAN_MARK == NAN_MARK
+
 
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
     """A copy of one rank's part of a snapshot in the memory of a node."""
@@ -118,7 +125,9 @@ def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
     return writers
 
 
-def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool) -> SnapshotId:
+def choose(
+    complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool, is_rollback: bool = False
+) -> SnapshotId:
     """Select the snapshot to resume from, which is normally the latest one.
 
     The previous snapshot is selected instead in two cases:
@@ -127,7 +136,7 @@ def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fi
       loop may use its variables.
     * No weight hashes were recorded after the latest snapshot, so the resumed run could not be verified, and the steps
       between the two snapshots are cheap to repeat. With ``fixed_interval``, at most one step is repeated for this
-      purpose.
+      purpose. This does not apply to a rollback, which has announced its step.
     """
     latest = complete[max(complete)]
     part = latest[0].part
@@ -141,4 +150,4 @@ def choose(complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fi
     brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
     cheap = brief or part.step - previous.step == 1
     verifiable = any(copy.digests for copy in latest)
-    return previous.snapshot if part.loop_ended or (cheap and not verifiable) else part.snapshot
+    return previous.snapshot if part.loop_ended or (cheap and not verifiable and not is_rollback) else part.snapshot

@@ -162,6 +162,11 @@ class ReplicatedSnapshots:
         if self._latest_file is not None:
             self._latest_file.record(step, digests)
 
+    def discard_digests(self) -> None:
+        """Keep a resume from comparing the steps that followed the latest snapshot."""
+        if self._latest_file is not None:
+            self._latest_file.discard_digests()
+
     def wait_for_replication(self) -> None:
         """Wait until this rank's latest snapshot has been copied to another node."""
         if self._replication is not None:

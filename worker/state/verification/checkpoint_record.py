@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 
 from reknit.checkpoint.deadline import call_within, in_background
 from reknit.checkpoint.object_store import storage_path
@@ -55,6 +56,16 @@ class CheckpointRecord:
         self._latest = self._group.gather(self._trace)
         if self._group.rank == 0:
             in_background(self._write)
+
+    def discard_after(self, step: int) -> None:
+        """Remove the later steps, whose results are suspect, and wait briefly for the storage. This is collective."""
+        if max(self._trace, default=step) <= step:
+            return
+        self._trace = {recorded: digests for recorded, digests in self._trace.items() if recorded <= step}
+        self._latest = self._group.gather(self._trace)
+        if self._group.rank == 0:
+            with suppress(OSError, ReknitError):
+                call_within(self._write, self._path)
 
     def copy_from(self, traces: Sequence[Trace]) -> Future[None]:
         """Start to write the first steps that each rank has recorded after the checkpoint's snapshot."""

@@ -13,7 +13,9 @@ from reknit.worker.state import random_state
 from reknit.worker.state.checksums import checksums
 from reknit.worker.state.dtensors import local
 from reknit.worker.state.items import Items
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.numerics import levels
+from reknit.worker.state.numerics.rules import Level
+from reknit.worker.state.snapshots.parts import NAN_MARK, StepDigests
 
 _MAX_NESTING = 8
 
@@ -25,6 +27,9 @@ def of_step(items: Items, batch: int) -> StepDigests:
     gradients = [parameter.grad for parameter in parameters]
     optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
     generators = random_state.capture(items.accelerator())
+    weights = of_value([parameters, gradients])
+    if levels.worst([*parameters, *gradients]) is Level.NAN:
+        weights |= NAN_MARK
     return StepDigests(
         batch=batch,
         learning_rates=of_value([[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]),
@@ -32,7 +37,7 @@ def of_step(items: Items, batch: int) -> StepDigests:
         numpy_generator=of_value(generators.numpy),
         python_generator=of_value(generators.python),
         declared_generators=of_value(items.generator_states()),
-        weights=of_value([parameters, gradients]),
+        weights=weights,
     )
 
 

@@ -69,6 +69,7 @@ class Comparison(msgspec.Struct, frozen=True):
     reported_difference: str | None = None  # A difference that the rank's loops have found.
     is_data_order_checked: bool = False
     changed: frozenset[Condition] = frozenset()  # Since the state was saved.
+    faulty_step: int | None = None  # The first step that produced NaN originally, but not when it was repeated.
 
 
 class Verdict(NamedTuple):
@@ -87,7 +88,8 @@ def compare(original: Trace, replay: Trace, second_replay: Trace | None = None) 
         for field, before, after in zip(StepDigests._fields, original[step], replay[step], strict=True):
             if before != after:
                 differing.setdefault(field, step)
-    return Comparison(len(steps), max(steps, default=0), differing, frozenset(unstable))
+    faulty_step = next((step for step in steps if original[step].has_nan and not replay[step].has_nan), None)
+    return Comparison(len(steps), max(steps, default=0), differing, frozenset(unstable), faulty_step=faulty_step)
 
 
 def changed_conditions(saved: Mapping[str, str], current: Mapping[str, str]) -> frozenset[Condition]:
@@ -112,6 +114,9 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
     for rank, one in enumerate(comparisons):
         if one.reported_difference is not None:
             return Verdict("differs", f"on rank {rank}, {one.reported_difference}.")
+    first_step = min((step for one in comparisons for step in one.differing.values()), default=None)
+    if first_step is not None and any(one.faulty_step == first_step for one in comparisons):
+        return Verdict("inconclusive", f"step {first_step} had NaN before the restart, and no longer has.")
     unstable = frozenset().union(*(one.unstable for one in comparisons))
     changed = frozenset().union(*(one.changed for one in comparisons))
     explained = unstable | _affected_by(changed)
@@ -151,7 +156,7 @@ def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> 
         reason = "the world size has changed"
     else:
         checked = "the restored objects were read back"
-        reason = "no recorded step was repeated, as is normal after a planned stop"
+        reason = "no recorded step was repeated, as is normal after a planned stop or a rollback"
     return Verdict("not compared", f"{checked}{order}; the results of steps were not compared, because {reason}")
 
 

@@ -1,0 +1,106 @@
+"""Finds a tensor of a module or an optimizer that is no longer finite. Nothing in this module communicates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import nn
+
+from reknit.runtime import _deepspeed_compat
+from reknit.worker.state import deepspeed_items, optimizers
+from reknit.worker.state.description import Description
+from reknit.worker.state.held_modules import HeldModules
+from reknit.worker.state.items import Items, nested_tensors
+
+from . import levels, rules
+from .rules import Level
+
+
+class FiniteCheck:
+    """Compares the tensors of one training with the levels that they had when the state was good.
+
+    It reads the live tensors instead of calling ``state_dict()``, which may communicate, and may fail before the first
+    step or inside an accumulation.
+
+    Attributes:
+        tolerated: The level of each tensor that is intentionally not finite, by name.
+    """
+
+    def __init__(self) -> None:
+        self._checked: set[str] = set()
+        self._saved: Description | None = None
+        self.tolerated: dict[str, int] = {}
+
+    def resume(self, saved: Description) -> None:
+        """Continue with what a saved state tolerated, because a buffer may be finite only at times."""
+        self._saved = saved
+        self.tolerated = dict(saved.tolerated)
+
+    def record_baseline(self, items: Items) -> None:
+        """Tolerate the values with which training starts. After a resize, they can be in the shard of another rank."""
+        found, _ = self._measure(items)
+        if self._saved is not None:
+            self._checked.update(found)
+        if self._saved is None or self._saved.is_finite:
+            self.tolerated |= {
+                name: level for name, level in found.items() if level > self.tolerated.get(name, Level.FINITE)
+            }
+        self._saved = None
+
+    def find_suspect(self, items: Items) -> str | None:
+        """Return the name of the first suspect tensor on this rank, if there is one."""
+        found, buffers = self._measure(items)
+        self.tolerated = rules.tolerate_new(self.tolerated, found, found.keys() - self._checked, buffers)
+        self._checked.update(found)
+        return rules.first_suspect(found, self.tolerated, buffers)
+
+    def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
+        """Return the level of each tensor, and the names of the buffers that are not statistics of a normalization."""
+        modules = _modules(items)
+        named = [entry for path, module in modules.items() for entry in module.named_parameters(path)]
+        for name, item in items.values.items():
+            named += _optimizer_tensors(name, item)
+        buffers: set[str] = set()
+        for path, module in modules.items():
+            for prefix, layer in module.named_modules(prefix=path):
+                own = dict(layer.named_buffers(prefix, recurse=False))
+                named += own.items()
+                if not vars(layer).get("track_running_stats"):
+                    buffers.update(own)
+        shards = {}
+        seen = set()
+        for name, tensor in named:
+            is_partitioned = _deepspeed_compat.is_partitioned(tensor)
+            owned = _deepspeed_compat.local_weights(tensor) if is_partitioned else tensor
+            if id(tensor) not in seen and (shard := levels.readable_shard(owned)) is not None:
+                seen.add(id(tensor))
+                shards[name] = shard
+        return dict(zip(shards, levels.measure(list(shards.values())), strict=True)), buffers
+
+
+def _modules(items: Items) -> dict[str, nn.Module]:
+    found = {}
+    for name, item in items.values.items():
+        if isinstance(item, nn.Module):
+            found[name] = item
+        elif isinstance(item, HeldModules):
+            found |= item.modules()
+    return found
+
+
+def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the parameters and the state of an optimizer or of an engine's optimizer, and nothing for other items."""
+    if deepspeed_items.is_engine(item):
+        parameters = deepspeed_items.EngineState(item).master_weights()
+        state = item.optimizer.optimizer.state if parameters else {}
+    elif isinstance(item, torch.optim.Optimizer):
+        parameters = [parameter for group in item.param_groups for parameter in group["params"]]
+        owner = getattr(item, "optim", None) if optimizers.is_zero_redundancy(item) else item
+        state = getattr(owner, "state", {})
+    else:
+        return
+    for index, parameter in enumerate(parameters):
+        yield f"{name}.params.{index}", parameter
+        yield from nested_tensors(state.get(parameter), f"{name}.state.{index}")

@@ -1,0 +1,227 @@
+"""Runs the numerical checks of a rank, follows a replay, and reports the findings to the agent."""
+
+from __future__ import annotations
+
+import math
+import socket
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from reknit.events.numerics import FaultKind, FaultOutcome, NumericalFault
+from reknit.worker.process import agent_channel
+from reknit.worker.process.metrics import recorder
+from reknit.worker.state.description import Description
+from reknit.worker.state.group import Group
+from reknit.worker.state.items import Items
+
+from . import rules
+from .finite_check import FiniteCheck
+from .origin import OriginTracer
+from .replica_check import ReplicaCheck
+
+
+class NumericalGuard:
+    """Keeps a suspect state from being saved. A check that requires a rollback does not return.
+
+    The methods :meth:`check`, :meth:`judge` and :meth:`step_completed` are collective.
+
+    Args:
+        group: The ranks.
+        agent: The socket to the agent.
+        attached: The agent's reply to this rank.
+        confirm_reads: Raises an error if a failed collective may have affected the values that were read.
+        before_rollback: Called on all ranks before they report a finding that ends the attempt.
+
+    Attributes:
+        replay: The fault whose steps are being repeated, if any.
+        good_step: The step of the latest saved state.
+        can_skip_steps: Whether the current training supports ``--skip-steps``.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        agent: socket.socket,
+        attached: agent_channel.Attached,
+        *,
+        confirm_reads: Callable[[], None],
+        before_rollback: Callable[[], None],
+    ) -> None:
+        self._group = group
+        self._agent = agent
+        self._confirm_reads = confirm_reads
+        self._before_rollback = before_rollback
+        self._only_alerts = attached.on_numerical_fault == "alert"
+        self._compares_replicas = attached.numerical_checks.compare_replicas
+        self._ignored: set[FaultKind] = set()
+        self._checked_after: int | None = None  # The value of `good_step` at the latest check between snapshots.
+        self._suspect: str | None = None
+        self._is_finite = True
+        self._tracer: OriginTracer | None = None
+        self.replay = attached.numerical_checks.replay
+        self.good_step = 0
+        self.start_training(Items({}))
+
+    def start_training(self, items: Items) -> None:
+        """Continue with the items of another training."""
+        self._items = items
+        self._finite = FiniteCheck()
+        self._replicas = ReplicaCheck(self._group)
+        self._has_baseline = False
+        self.can_skip_steps = True
+        if self.replay is not None and self.replay.kind == "non-finite":
+            self._tracer = OriginTracer(items)
+
+    def end_training(self) -> None:
+        """Release the items. :meth:`judge` can still evaluate what was read from them."""
+        self._stop_tracing()
+        self._items = Items({})
+
+    def resume(self, saved: Description) -> None:
+        """Continue the checks of a saved state."""
+        self._finite.resume(saved)
+
+    def annotate(self, description: Description) -> Description:
+        """Add the result of the latest check to the description of a snapshot."""
+        return msgspec.structs.replace(description, tolerated=self._finite.tolerated, is_finite=self._is_finite)
+
+    def step_starts(self) -> None:
+        """Prepare the checks of a step, after any saved state has been restored."""
+        self._ensure_baseline()
+        if self._tracer is not None:
+            self._tracer.watch()
+
+    def record_batch(self, batch: object, samples: Sequence[int]) -> None:
+        """During a replay, examine a batch before the script can modify it."""
+        if self._tracer is not None:
+            self._tracer.record_batch(batch, samples)
+
+    def is_replaying(self, step: int) -> bool:
+        """Return whether a replay has further steps to repeat after ``step``."""
+        return self.replay is not None and step < self.replay.step
+
+    def step_completed(self, step: int) -> None:
+        """Check a repeated step, only for the kind of fault that has caused the replay."""
+        # The code between two steps may have caused the fault, so the replay lasts into the following step.
+        self.conclude_replay(step - 1)
+        if self.replay is None:
+            return
+        if self.replay.kind == "replicas-differ":
+            self._replicas.read(self._items, {})
+            self._judge_replicas(step)
+        else:
+            self._suspect = self._finite.find_suspect(self._items)
+            self._judge_finite(step)
+
+    def conclude_replay(self, step: int | None = None) -> None:
+        """Report a transient fault if the replay has passed ``step``, or in any case if the script has ended."""
+        if self.replay is not None and (step is None or step >= self.replay.step):
+            self._send("transient", self.replay)
+            self.replay = None
+            self._stop_tracing()
+
+    def needs_early_check(self) -> bool:
+        """Return whether the logged loss is not finite. Since that may be harmless, it counts once per snapshot."""
+        loss = recorder.latest().get("loss")
+        return loss is not None and not math.isfinite(loss.value) and self._checked_after != self.good_step
+
+    def check(self, step: int) -> None:
+        """Check for non-finite values between two snapshots."""
+        self._checked_after = self.good_step
+        self._ensure_baseline()
+        self._suspect = self._finite.find_suspect(self._items)
+        self._judge_finite(step)
+
+    def read(self, known: Mapping[Any, int]) -> None:
+        """Read the live tensors for :meth:`judge`, reusing the ``known`` checksums by each tensor's identity."""
+        self._ensure_baseline()
+        self._suspect = self._finite.find_suspect(self._items)
+        if self._compares_replicas:
+            self._replicas.read(self._items, known)
+
+    def judge(self, step: int) -> None:
+        """Decide whether the state that all ranks have read may be saved."""
+        self._judge_finite(step)
+        if self._compares_replicas:
+            self._judge_replicas(step)
+
+    def judge_alone(self, step: int) -> None:
+        """Report the non-finite values that this rank has read, where the ranks cannot communicate."""
+        self._confirm_reads()
+        self.conclude_replay(step - 1)
+        if self._suspect is not None:
+            skip_steps = (step, step) if self._tracer is not None and self.can_skip_steps else None
+            fault = NumericalFault("non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps)
+            self._report(fault, on_all_ranks=False)
+
+    def _ensure_baseline(self) -> None:
+        if not self._has_baseline:
+            self._has_baseline = True
+            self._finite.record_baseline(self._items)
+            if self._compares_replicas:
+                self._replicas.record_baseline(self._items)
+
+    def _judge_finite(self, step: int) -> None:
+        group = self._group
+        # A rank whose collective has failed raises here, so that no rank reports the resulting values.
+        self._confirm_reads()
+        first_rank = int(-group.maximum([-(group.size if self._suspect is None else group.rank)])[0])
+        self._is_finite = first_rank == group.size
+        if self._tracer is not None:
+            self._tracer.step_completed(step, is_state_good=self._is_finite)
+        if self._is_finite:
+            return
+        tensor = group.broadcast(self._suspect, str, source=first_rank)
+        self._report(self._with_origin(NumericalFault("non-finite", step, self.good_step, tensor)))
+
+    def _with_origin(self, fault: NumericalFault) -> NumericalFault:
+        if self._tracer is None:
+            return fault
+        evidence = self._group.all_gather(self._tracer.evidence, rules.Evidence | None)
+        step, rank = rules.find_origin(evidence, fault.step)
+        return msgspec.structs.replace(
+            fault,
+            step=step,
+            rank=rank,
+            samples=() if rank is None else evidence[rank].samples,
+            skip_steps=(step, step) if self.can_skip_steps else None,
+        )
+
+    def _judge_replicas(self, step: int) -> None:
+        self._confirm_reads()
+        if (found := self._replicas.compare()) is not None:
+            self._report(NumericalFault("replicas-differ", step, self.good_step, found.tensor, rank=found.rank))
+
+    def _report(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
+        has_recurred = self.replay is not None and self.replay.kind == fault.kind
+        if self._only_alerts:
+            if fault.kind not in self._ignored:
+                self._ignored.add(fault.kind)
+                self._send("ignored", fault)
+            return
+        if has_recurred and fault.kind == "replicas-differ":
+            self._compares_replicas = False
+            self.replay = None
+            self._send("recurred", fault)
+            return
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(AttributeError, OSError, ValueError):  # The script may have replaced or closed it.
+                stream.flush()
+        if on_all_ranks:
+            self._before_rollback()
+        self._send("recurred" if has_recurred else "detected", fault)
+        while True:  # The agent kills this rank. An exception would let the script save the suspect state itself.
+            agent_channel.receive(self._agent)
+
+    def _send(self, outcome: FaultOutcome, fault: NumericalFault) -> None:
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.FaultFound(outcome, fault))
+
+    def _stop_tracing(self) -> None:
+        if self._tracer is not None:
+            self._tracer.close()
+            self._tracer = None

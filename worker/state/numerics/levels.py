@@ -1,0 +1,98 @@
+"""Finds infinities and NaN in tensors, on the devices that hold them."""
+
+from __future__ import annotations
+
+import collections
+import math
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.state import tensor_bytes
+from reknit.worker.state.dtensors import local
+
+from .rules import Level
+
+_CONVERTED_BYTES = 1024 * 1024  # The part of an 8-bit tensor that is converted at a time.
+_TENSORS_PER_DOWNLOAD = 256  # Each pending result occupies a block of the device's allocator.
+
+
+def readable_shard(tensor: torch.Tensor | None) -> torch.Tensor | None:
+    """Return the part of a tensor that this rank holds, or None unless it has dense data in memory."""
+    if tensor is None or torch.nn.parameter.is_lazy(tensor):
+        return None
+    shard = local(tensor)
+    if not has_plain_data(shard):
+        return None
+    is_freed = shard.numel() > 0 and not shard.untyped_storage().nbytes()
+    return None if is_freed else shard
+
+
+def measure(tensors: Sequence[torch.Tensor]) -> list[Level]:
+    """Return the level of each dense tensor. Finite tensors are normally read once, with one synchronization."""
+    candidates = {index: _as_real(tensor) for index, tensor in enumerate(tensors) if _can_be_non_finite(tensor)}
+    sums = _reduce(candidates, torch.sum)
+    # A sum can overflow, and infinities of both signs add up to NaN.
+    unclear = {index: candidates[index] for index, total in sums.items() if not math.isfinite(total)}
+    levels = [Level.FINITE] * len(tensors)
+    for index, magnitude in _reduce(unclear, _largest_magnitude).items():
+        if not math.isfinite(magnitude):
+            levels[index] = Level.NAN if math.isnan(magnitude) else Level.INFINITE
+    return levels
+
+
+def worst(tensors: Iterable[torch.Tensor | None]) -> Level:
+    """Return the highest level among this rank's parts of some tensors, which may be sparse."""
+    dense = (one.coalesce().values() if one.is_sparse else one for one in tensors if one is not None)
+    return max(measure([shard for shard in map(readable_shard, dense) if shard is not None]), default=Level.FINITE)
+
+
+def _can_be_non_finite(tensor: torch.Tensor) -> bool:
+    is_inexact = tensor.is_floating_point() or tensor.is_complex()
+    return is_inexact and tensor.numel() > 0 and tensor.dtype != torch.float4_e2m1fn_x2
+
+
+def _as_real(tensor: torch.Tensor) -> torch.Tensor:
+    plain = tensor.detach()
+    if not plain.is_complex():
+        return plain
+    return torch.view_as_real(plain.conj() if plain.is_conj() else plain)
+
+
+def _largest_magnitude(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.maximum(tensor.amax(), -tensor.amin())  # `abs()` and `isfinite()` would allocate a whole tensor.
+
+
+def _reduce(tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]) -> dict[int, float]:
+    by_kind = collections.defaultdict(list)
+    for index, tensor in tensors.items():
+        by_kind[tensor.device, tensor.dtype].append(index)
+    downloads = Downloads()
+    results = []
+    for indices in by_kind.values():
+        for start in range(0, len(indices), _TENSORS_PER_DOWNLOAD):
+            batch = indices[start : start + _TENSORS_PER_DOWNLOAD]
+            try:
+                values = _stack([_apply(reduction, tensors[index]) for index in batch])
+            except torch.OutOfMemoryError:
+                values = _stack([_apply(reduction, tensor_bytes.to_host(tensors[index])) for index in batch])
+            results.append((batch, downloads.start(values)))
+    downloads.wait()
+    return {index: value for batch, values in results for index, value in zip(batch, values.tolist(), strict=True)}
+
+
+def _stack(scalars: list[torch.Tensor]) -> torch.Tensor:
+    with torch.autocast("cpu", enabled=False):  # If the loop runs under autocast to bf16, `stack` rejects fp16.
+        return torch.stack(scalars)
+
+
+def _apply(reduction: Callable[[torch.Tensor], torch.Tensor], tensor: torch.Tensor) -> torch.Tensor:
+    if tensor.itemsize > 1:
+        return reduction(tensor)
+    partial = []
+    for start in range(0, tensor.nbytes, _CONVERTED_BYTES):  # torch has no reductions for 8-bit floats.
+        part = tensor_bytes.on_device(tensor, start, min(start + _CONVERTED_BYTES, tensor.nbytes))
+        partial.append(reduction(part.view(tensor.dtype).float()))
+    return reduction(torch.stack(partial))
