@@ -79,6 +79,7 @@ nav:
           - how-to/resume-with-state.md
           - how-to/state-recipes.md
           - how-to/several-trainings.md
+          - how-to/roll-back.md
           - how-to/change-a-run.md
           - how-to/gpu-nodes.md
       - Ring mode:
@@ -126,6 +127,7 @@ nav:
       - design/standby-processes.md
       - design/state.md
       - design/trainings.md
+      - design/rollback.md
       - design/data-order.md
       - design/transformers.md
       - design/lightning.md

@@ -42,8 +42,8 @@ from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
 from .milestones import Milestones
-from .optimizer_steps import OptimizerSteps
 from .numerics.guard import NumericalGuard
+from .optimizer_steps import OptimizerSteps
 from .options import Options
 from .restore_order import restore_order
 from .saved import SavedState, Source
@@ -634,7 +634,7 @@ class Coordinator:
             requested_step=self._requested_step,
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
-            testing=self._check.is_testing or self.guard.is_replaying(self._step),
+            keeps_snapshot=self._check.is_testing or self.guard.is_replaying(self._step),
             non_finite_loss=self.guard.needs_early_check(),
             evaluated=self.keep_best.is_pending,
             not_evaluated=not self.keep_best.is_pending,
@@ -677,17 +677,24 @@ class Coordinator:
         is_due = unrestricted.snapshot or self._check.is_test_due(self._step)
         return dataclasses.replace(measured, postpone=self._accumulation_wait.postpones(measured, is_due=is_due))
 
+    def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.Plan:
+        if measured.non_finite_loss:
+            self.guard.check(self._step)
+        plan = self._plan(measured)
+        if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
+            # The next optimizer step shows whether the script discards these gradients.
+            return self._plan(dataclasses.replace(measured, keeps_snapshot=True))
+        return plan
+
     def _meet(self, locate: Locate, measured: schedule.Measurements) -> None:
         if measured.mismatch:
             self._conclude_check()
-        if measured.non_finite_loss:
-            self.guard.check(self._step)
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         with self._step_counter.saving():
             measured = self._advance_checkpoints(measured)
         measured = self._postpone_in_accumulation(measured)
-        plan = self._plan(measured)
+        plan = self._plan_with_checks(measured)
         self._digest_interval = plan.digest_interval
         self._has_accelerator = bool(measured.has_accelerator)
         starts_test = self._check.is_test_due(self._step) and not measured.postpone

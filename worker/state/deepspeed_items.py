@@ -74,6 +74,10 @@ class EngineState:
         """Return the partitions that this rank's optimizer updates."""
         return [] if self._unsupported_feature() else _deepspeed_compat.master_weights(self._engine.optimizer)
 
+    def optimizer_state(self) -> Any:
+        """Return the optimizer's state for each of the :meth:`master_weights`."""
+        return {} if self._unsupported_feature() else self._engine.optimizer.optimizer.state
+
     def is_accumulating(self) -> bool:
         """Return whether DeepSpeed holds accumulated gradients, which :meth:`state_dict` omits."""
         try:

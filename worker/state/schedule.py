@@ -50,7 +50,7 @@ class Measurements:
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
-    testing: float = 0.0  # In a resume test or a replay, only a stop or an evaluation may cause a snapshot.
+    keeps_snapshot: float = 0.0  # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
     non_finite_loss: float = 0.0  # A rank has logged such a loss, so the state is checked before the next snapshot.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
     not_evaluated: float = 0.0  # A rank has not.
@@ -165,7 +165,7 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         if interval:
             gap = min(gap, interval - step % interval)
     stop = bool(measured.stop_requested or measured.signaled)
-    if measured.testing:
+    if measured.keeps_snapshot:
         snapshot = checkpoint = False
     checkpoint = checkpoint or bool(measured.evaluated)
     if stop:

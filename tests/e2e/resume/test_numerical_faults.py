@@ -56,7 +56,8 @@ def test_fsdp2_recovers_when_nan_precedes_a_kill_or_a_break(jobs: GpuJobs, devic
     options = f"fsdp2 leave=38 {device}"
     job = run(jobs, f"{options} nan=9,18,36 kill=11", restarts=1)
 
-    assert faults(jobs, "step") == {"detected": [(24,), (38,)], "transient": [(24,), (38,)]}, job.shown
+    assert "step 9 produced NaN only before the restart" in job.shown, job.shown
+    assert faults(jobs, "step")["transient"][-2:] == [(24,), (38,)]  # The surviving rank may also report step 11.
     assert results(job) == results(jobs.reference(options, script=LOOP))
 
 
@@ -73,8 +74,9 @@ def test_overflows_subgroups_and_local_sgd_keep_their_results(jobs: GpuJobs) -> 
     options = "fp16 subgroups local_sgd=27"
     job = run(jobs, f"{options} kill=37", ranks=3, restarts=1)
 
-    expected = [("replicas-differ", 24, None)]
-    assert faults(jobs, "kind", "good_step", "rank") == {"detected": expected, "recurred": expected}, job.shown
+    expected = [("replicas-differ", None)]
+    assert faults(jobs, "kind", "rank") == {"detected": expected, "recurred": expected}, job.shown
+    assert faults(jobs, "step")["recurred"] == [(27,)]
     assert results(job) == results(jobs.reference(options, script=LOOP, ranks=3))
 
 

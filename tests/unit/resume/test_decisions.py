@@ -85,8 +85,8 @@ def test_choice_of_snapshot(latest: list[Copy], fixed_interval: bool, world_size
 
 
 def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
-    assert not planned(Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), testing=1).snapshot
-    assert planned(Intervals(), testing=1, signaled=1).checkpoint
+    assert not planned(Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), keeps_snapshot=1).snapshot
+    assert planned(Intervals(), keeps_snapshot=1, signaled=1).checkpoint
 
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])

@@ -61,7 +61,7 @@ class FiniteCheck:
         modules = _modules(items)
         named = [entry for path, module in modules.items() for entry in module.named_parameters(path)]
         for name, item in items.values.items():
-            named += _optimizer_tensors(name, item)
+            named += _optimizer_tensors(name, items.stand_in(item))
         buffers: set[str] = set()
         for path, module in modules.items():
             for prefix, layer in module.named_modules(prefix=path):
@@ -92,9 +92,9 @@ def _modules(items: Items) -> dict[str, nn.Module]:
 
 def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the parameters and the state of an optimizer or of an engine's optimizer, and nothing for other items."""
-    if deepspeed_items.is_engine(item):
-        parameters = deepspeed_items.EngineState(item).master_weights()
-        state = item.optimizer.optimizer.state if parameters else {}
+    if isinstance(item, deepspeed_items.EngineState):
+        parameters = item.master_weights()
+        state = item.optimizer_state()
     elif isinstance(item, torch.optim.Optimizer):
         parameters = [parameter for group in item.param_groups for parameter in group["params"]]
         owner = getattr(item, "optim", None) if optimizers.is_zero_redundancy(item) else item

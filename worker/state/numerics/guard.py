@@ -20,7 +20,7 @@ from reknit.worker.state.items import Items
 
 from . import rules
 from .finite_check import FiniteCheck
-from .origin import OriginTracer
+from .origin import OriginTracer, has_non_finite_gradients
 from .replica_check import ReplicaCheck
 
 
@@ -110,6 +110,7 @@ class NumericalGuard:
         self.conclude_replay(step - 1)
         if self.replay is None:
             return
+        self._ensure_baseline()
         if self.replay.kind == "replicas-differ":
             self._replicas.read(self._items, {})
             self._judge_replicas(step)
@@ -123,6 +124,10 @@ class NumericalGuard:
             self._send("transient", self.replay)
             self.replay = None
             self._stop_tracing()
+
+    def has_finite_gradients(self) -> bool:
+        """Return whether the accumulated gradients are finite on all ranks. This is collective."""
+        return self._group.is_true_on_all(not has_non_finite_gradients(self._items))
 
     def needs_early_check(self) -> bool:
         """Return whether the logged loss is not finite. Since that may be harmless, it counts once per snapshot."""

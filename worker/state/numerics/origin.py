@@ -19,8 +19,12 @@ _MAX_SAMPLES = 1024
 
 
 def has_non_finite_gradients(items: Items) -> bool:
-    """Return whether a gradient of a declared parameter contains NaN or an infinity on this rank."""
-    return levels.worst(parameter.grad for parameter in items.parameters()) is not Level.FINITE
+    """Return whether a gradient that a declared optimizer would apply contains NaN or an infinity on this rank."""
+    optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
+    groups = [
+        group for optimizer in optimizers if items.stand_in(optimizer) is optimizer for group in optimizer.param_groups
+    ]
+    return levels.worst(parameter.grad for group in groups for parameter in group["params"]) is not Level.FINITE
 
 
 class OriginTracer:

@@ -116,7 +116,7 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
             return Verdict("differs", f"on rank {rank}, {one.reported_difference}.")
     first_step = min((step for one in comparisons for step in one.differing.values()), default=None)
     if first_step is not None and any(one.faulty_step == first_step for one in comparisons):
-        return Verdict("inconclusive", f"step {first_step} had NaN before the restart, and no longer has.")
+        return Verdict("inconclusive", f"step {first_step} produced NaN only before the restart.")
     unstable = frozenset().union(*(one.unstable for one in comparisons))
     changed = frozenset().union(*(one.changed for one in comparisons))
     explained = unstable | _affected_by(changed)
