@@ -22,10 +22,10 @@ def resumed_steps(job: Command) -> list[int]:
 
 
 def test_accumulation_over_whole_epoch_is_saved_before_next_epoch(sandbox: Sandbox) -> None:
-    options = {"LOADERS": "list,shuffled,workers,persistent,stateful", "ACCUMULATE": "6"}
-    job = run(sandbox, RUN, SCRIPT, "", STOP_AT="8", KILL_AT="28,46,64,82", **options, **WITH_TORCH)
+    options = {"LOADERS": "list,shuffled,workers,persistent,stateful,wrapper,generator,accelerate", "ACCUMULATE": "6"}
+    job = run(sandbox, RUN, SCRIPT, "", STOP_AT="8", KILL_AT="28,46,64,82,100,118,136", **options, **WITH_TORCH)
     assert result_line(job.out) == reference(sandbox, **options), job.shown
-    assert resumed_steps(job) == [12, 24, 42, 60, 78], job.shown
+    assert resumed_steps(job) == [12, 24, 42, 60, 78, 96, 114, 132], job.shown
     assert "differs" not in job.shown
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import reknit
 
@@ -33,10 +33,34 @@ def interrupt(step):
             os.kill(os.getpid(), number)
 
 
+class CountsEpochs:
+    """Derives its order from a counter that advances with the first batch, as Fabric's loaders do."""
+
+    def __init__(self, data):
+        self.loader = DataLoader(data, 2, sampler=DistributedSampler(data, 1, 0))
+        self.epoch = 0
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        self.loader.sampler.set_epoch(self.epoch)
+        self.epoch += 1
+        yield from self.loader
+
+
 def create_loader(kind):
     data = torch.randn(2 * BATCHES, 4)
     if kind == "list":
         return list(data.chunk(BATCHES))
+    if kind == "wrapper":
+        return CountsEpochs(data)
+    if kind == "generator":
+        return DataLoader(data, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
+    if kind == "accelerate":
+        from accelerate.data_loader import prepare_data_loader
+
+        return prepare_data_loader(DataLoader(data, 2, shuffle=True), use_seedable_sampler=True)
     if kind == "stateful":
         from torchdata.stateful_dataloader import StatefulDataLoader
 
