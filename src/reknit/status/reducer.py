@@ -33,7 +33,6 @@ from reknit.events import (
     NodeQuarantined,
     NodeReady,
     NodeUnhealthy,
-    NumericalFaultReported,
     ReductionSelected,
     ReductionServerJoined,
     ReductionServerLeft,
@@ -103,6 +102,8 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
+    if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
+        status = dataclasses.replace(status, numerical_faults=faults)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
 
 
@@ -125,8 +126,6 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return change(status, failure=event, restarted_in=0)
         case WorkerFailed() if event.rank >= 0:
             return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
-        case NumericalFaultReported(run=status.run):
-            return change(status, numerical_faults=status.numerical_faults.after(event))
         case ResumeChecked() if event.run == status.run:
             return _resume_checked(status, event)
         case WorldChanged():

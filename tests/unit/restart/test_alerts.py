@@ -12,6 +12,8 @@ from reknit.events import (
     Alert,
     FaultKind,
     FaultOutcome,
+    HistoryChanged,
+    HistoryRequest,
     JobFinished,
     JobSubmitted,
     LoggedValue,
@@ -24,6 +26,7 @@ from reknit.events import (
     NumericalFaultReported,
     ResumeChecked,
     Stall,
+    StepRanges,
     WorkerFailed,
     WorkerHeartbeat,
     WorkerStarted,
@@ -257,3 +260,12 @@ def test_logged_loss_raises_an_alert_when_it_stays_non_finite(bad_steps: int, al
         job.heartbeat(NodeHeartbeat(node="a", ranks=ranks, progress=NodeProgress(step, metrics={"loss": loss})))
         job.tick(1.0)
     assert len(job.raised("non-finite-values")) == alerts
+
+
+def test_rollback_by_an_operator_clears_the_alert_of_a_later_nan() -> None:
+    job = Job()
+    job.publish(NumericalFaultReported("r", job.generation, "ignored", NumericalFault("non-finite", 121, 100, "bias")))
+    job.tick(1.0)
+    job.publish(HistoryChanged("r", job.generation, HistoryRequest("id", rollback_to=80), StepRanges(), 130))
+    job.tick(1.0)
+    assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]
