@@ -328,7 +328,8 @@ def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]]
         return []
     lines = []
     if fault.skip_steps is not None:
-        steps = str(StepRanges.of([fault.skip_steps]))
+        # A run without a checkpoint starts again, and would forget the steps that it skips already.
+        steps = str(status.history.skipped_steps | StepRanges.of([fault.skip_steps]))
         lines.append(f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`")
     if fault.good_step:
         lines.append(f"to resume from the last good state after a correction: `{command({})}`")
