@@ -143,6 +143,7 @@ nav:
       - design/checkpoints.md
       - design/monitor.md
       - design/progress.md
+      - design/loss-spikes.md
       - design/report.md
       - design/security.md
       - design/simulation.md

@@ -46,6 +46,7 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
             keep=action.keep,
             catalog=action.catalog,
             goal=action.best,
+            keep_every=action.keep_every,
             event_log=bus.event_log_id,
         )
     except Fenced:

@@ -29,7 +29,15 @@ from .decide import Catalog
 
 
 def clean_up_checkpoints(
-    root: StoragePath, job: str, run: str, *, keep: int, catalog: Catalog, goal: str = "", event_log: str = ""
+    root: StoragePath,
+    job: str,
+    run: str,
+    *,
+    keep: int,
+    catalog: Catalog,
+    goal: str = "",
+    keep_every: float = 0.0,
+    event_log: str = "",
 ) -> dict[str, str]:
     """Delete the files of interrupted saves, and the checkpoints that the retention policy does not keep.
 
@@ -40,6 +48,7 @@ def clean_up_checkpoints(
         keep: The number of latest checkpoints to keep.
         catalog: The run's checkpoints according to the event log.
         goal: The `--keep-best` metric, whose best checkpoint is also kept.
+        keep_every: The seconds of `--keep-every`.
         event_log: The event log that controls the run.
 
     Returns:
@@ -71,7 +80,7 @@ def clean_up_checkpoints(
         if is_abandoned:
             _remove_uncommitted(path)
     deleted = {checkpoint: "its files are missing" for checkpoint in catalog.kept if checkpoint not in committed}
-    expired = find_deletable(listed, run=run, keep=keep, goal=goal)
+    expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
     expired += tuple(find_expired_abandoned(listed, run=run, keep=keep))
     if expired:
         for item in listed[:keep]:

@@ -70,6 +70,7 @@ class Cleanup:
     keep: int  # Number of latest checkpoints to keep.
     best: str  # The `--keep-best` metric, whose best checkpoint is also kept.
     catalog: Catalog
+    keep_every: float  # The seconds of `--keep-every`.
 
 
 def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
@@ -84,7 +85,9 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         state = dataclasses.replace(state, catalog=dataclasses.replace(state.catalog, history=changed))
     if not input_.live:
         return Decision(state)
-    cleanup = Cleanup(spec.checkpoint_dir, spec.run, spec.checkpoint_keep, spec.keep_best, state.catalog)
+    cleanup = Cleanup(
+        spec.checkpoint_dir, spec.run, spec.checkpoint_keep, spec.keep_best, state.catalog, spec.keep_every
+    )
     return Decision(
         dataclasses.replace(state, needs_cleanup=False, repetition=None),
         out=() if state.repetition is None or state.over else (state.repetition,),

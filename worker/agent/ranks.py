@@ -525,6 +525,9 @@ class Ranks:
                 process.replication_error = message.error
             case agent_channel.ResultChanged():
                 process.unsaved_result = message.error
+            case agent_channel.SpikesChanged(event=changed):
+                spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
+                self._post(Post(changed, f"spikes-{changed.run}-{self._generation}-{spikes}"))
             case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
             case agent_channel.FaultFound():
@@ -620,6 +623,7 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--init-from": spec.init_from,
         "--rollback-to or --skip-steps": spec.history.pending,
         "--keep-best": spec.keep_best,
+        "--keep-every": spec.keep_every,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
         "--on-resume-mismatch": spec.on_resume_mismatch == "stop",

@@ -19,6 +19,7 @@ from reknit.events import (
     HistoryChanged,
     HistoryChangeRefused,
     LoggedValue,
+    LossSpikesChanged,
     MilestoneReached,
     NumericalChecks,
     NumericalFault,
@@ -205,6 +206,12 @@ class FaultFound(msgspec.Struct, frozen=True, tag=True):
     fault: NumericalFault
 
 
+class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
+    """Message with the spikes of the loss, which the agent publishes."""
+
+    event: LossSpikesChanged
+
+
 class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
     """Message that asks the agent to publish that a part of a start or restart is complete."""
 
@@ -276,7 +283,7 @@ Message = (
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
     | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged | FaultFound
-    | HistoryDecided
+    | HistoryDecided | SpikesChanged
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 

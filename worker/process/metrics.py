@@ -33,7 +33,8 @@ def log(**metrics: SupportsFloat) -> None:
 
     Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or, in ring mode, from
     the owner of the first slot, so all workers must log it; :meth:`Step.log` computes means over the global batch.
-    A process can report the loss and 63 other metrics.
+    A process can report the loss and 63 other metrics. With :class:`State` in restart mode, a spike of ``loss``
+    raises the ``loss-spike`` alert and protects an earlier checkpoint.
 
     In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a checkpoint at the end
     of the current iteration of :meth:`State.loop`. If that iteration is a training step, all ranks must log it.
@@ -97,6 +98,7 @@ class Recorder:
         goal: The name of the metric of ``--keep-best``, or an empty string.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
         on_loss: Receives each logged loss during a replay, for which ``reknit.log`` then waits.
+        on_sampled_loss: Receives the step and the value of each loss that reaches the host.
     """
 
     def __init__(self) -> None:
@@ -104,6 +106,7 @@ class Recorder:
         self.goal = ""
         self.evaluation: float | None = None
         self.on_loss: Callable[[float], None] | None = None
+        self.on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         self._taken: dict[str, LoggedValue] = {}
         self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
@@ -119,7 +122,7 @@ class Recorder:
             return
         if isinstance(value, float):
             self._copies.pop(name, None)
-            self._values[name] = LoggedValue(value, self.step)
+            self._store(name, value, self.step)
         elif (now := time.monotonic()) >= self._next_copy_at[name] and name not in self._copies:
             self._next_copy_at[name] = now + _COPY_INTERVAL
             if WORKER in os.environ:
@@ -134,7 +137,12 @@ class Recorder:
         for name, (copy, event, step) in list(self._copies.items()):
             if event.query():
                 self._copies.pop(name, None)
-                self._values[name] = LoggedValue(float(copy.item()), step)
+                self._store(name, float(copy.item()), step)
+
+    def _store(self, name: str, value: float, step: int | None) -> None:
+        self._values[name] = LoggedValue(value, step)
+        if name == "loss" and step is not None and self.on_sampled_loss is not None:
+            self.on_sampled_loss(step, value)
 
     def latest(self) -> dict[str, LoggedValue]:
         """Return the latest value of each metric."""

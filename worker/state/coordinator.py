@@ -41,6 +41,7 @@ from .history_requests import HistoryRequests
 from .initial_state import initialize
 from .items import Items
 from .keep_best import KeepBest
+from .loss_watcher import LossWatcher
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .optimizer_steps import OptimizerSteps
@@ -112,6 +113,13 @@ class Coordinator:
         self._checkpoints = Checkpoints(
             self.group, agent, self._context, attached.event_log, announced=attached.latest_checkpoint
         )
+        self._losses = LossWatcher(
+            agent,
+            self._context.run,
+            rank=self.group.rank,
+            size=self.group.size,
+            find_checkpoint=self._checkpoints.latest_step_up_to,
+        )
         self._announced_checkpoint = attached.latest_checkpoint
         agent_channel.exit_handlers.append(self._before_exit)
         self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
@@ -179,6 +187,7 @@ class Coordinator:
             self.group.renew()
             self._save_previous_training()
             self.trainings.start_next(options.max_trainings)
+            self._losses.start_training(self._step)
         else:  # A Trainer creates the coordinator before it has wrapped its model.
             self._servers = self._connect_servers(self._hooks, self._attached)
         self._has_started = True
@@ -237,6 +246,7 @@ class Coordinator:
 
     def _skip_training(self, later: Part) -> SavedState:
         saved = self.trainings.skip(later, self._read)
+        self._losses.restore(saved.losses)
         self._step = saved.step
         recorder.step = saved.step
         return saved
@@ -447,6 +457,8 @@ class Coordinator:
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResultChanged(error))
         self._checkpoints.wait_before_exit(exit_code)
+        if exit_code == 0:
+            self._losses.flush()
 
     def _find_snapshot(self) -> SavedState | None:
         """Read the first intact snapshot that takes precedence over the checkpoints."""
@@ -524,6 +536,7 @@ class Coordinator:
                 "next optimizer step may omit samples or weight them wrongly; for an exact update, resume from this "
                 f"step with {format_count(saved.world_size, 'rank')}"
             )
+        self._losses.restore(saved.losses)
         self._start_at(saved.step)
         self.guard.resume(saved.description)
 
@@ -636,6 +649,7 @@ class Coordinator:
             mismatch=self._check.has_mismatch(),
             keeps_snapshot=self._check.is_testing or self.guard.is_replaying(self._step),
             non_finite_loss=self.guard.needs_early_check(),
+            loss_priority=self._losses.priority,
             evaluated=self.keep_best.is_pending,
             not_evaluated=not self.keep_best.is_pending,
             saver_running=self._saver == "running",
@@ -648,6 +662,7 @@ class Coordinator:
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         self._is_accumulating = bool(measured.accumulating)
+        self._losses.select(measured.loss_priority)
         if measured.step != -measured.negated_step:
             raise UsageError(
                 f"the ranks have completed between {-measured.negated_step:.0f} and {measured.step:.0f} iterations "
@@ -785,6 +800,7 @@ class Coordinator:
             loop_ended=is_result and not planned,
             is_result=is_result,
             evaluation=evaluation.get(self.keep_best.metric),
+            losses=self._losses.history_to_save(),
             final_checkpoints=self.trainings.earlier if self.group.rank == 0 else (),
         )
         is_first_of_training = not self._snapshot_durations and not is_result

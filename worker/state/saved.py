@@ -23,7 +23,7 @@ from reknit.runtime.large_buffers import Buffer
 from . import dtensors
 from .checksums import device_checksums
 from .description import Description, StoredTensor
-from .snapshots.parts import Part, locate
+from .snapshots.parts import Part, locate, loss_history_of
 
 _READ_THREADS = 4
 
@@ -67,6 +67,7 @@ class SavedState:
         self._segments = locate(source.parts)
         self._verified: dict[tuple[int, int], Buffer] = {}
         self.header = source.parts[0]
+        self.losses = loss_history_of(source.parts)
         self.step = source.parts[0].step
         self.world_size = len(source.parts)
         self.resized = world_size != self.world_size

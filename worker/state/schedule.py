@@ -52,6 +52,7 @@ class Measurements:
     mismatch: float = 0.0  # A repeated step has given a different result.
     keeps_snapshot: float = 0.0  # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
     non_finite_loss: float = 0.0  # A rank has logged such a loss, so the state is checked before the next snapshot.
+    loss_priority: float = 0.0  # See `LossWatcher.priority`.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
     not_evaluated: float = 0.0  # A rank has not.
     saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.

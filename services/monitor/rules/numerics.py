@@ -10,6 +10,7 @@ from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
 from reknit.status.json_report import describe_nondeterminism
+from reknit.status.loss_spikes import advise_rollback, describe_spike
 from reknit.status.resume_checks import describe_check
 
 from .rule import Rule
@@ -91,6 +92,15 @@ def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
     if (check := view.status.resume_mismatch) is not None:
         hint = "pass the missing state to reknit.State, and check the script with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
+
+
+def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
+    """Report each spike until the loss has recovered. Each has its own subject, so that it cannot hide a later one."""
+    for spike in view.status.loss_spikes:
+        if not spike.has_recovered:
+            command = f"reknit restart --job {view.job} --rollback-to {spike.good_step}"
+            hint = advise_rollback(spike, view.job, command)
+            yield Finding(AlertType.LOSS_SPIKE, f"step-{spike.step}", describe_spike(spike), hint)
 
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
@@ -176,6 +186,7 @@ RULES = (
     Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _check_divergence),
     Rule((AlertType.REPEATED_DIVERGENCE,), _repeated_divergence),
     Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
+    Rule((AlertType.LOSS_SPIKE,), _loss_spikes),
     Rule((AlertType.RESUME_DIFFERS,), _resume_differs),
     Rule((AlertType.EVALUATION_MISMATCH,), _evaluation_mismatch),
     Rule((AlertType.NON_FINITE_LOSS,), _non_finite_loss),

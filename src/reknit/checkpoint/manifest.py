@@ -75,10 +75,12 @@ class Manifest(Part, frozen=True):
     parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
     workers: int = 0  # Number of workers that held this state, or 0 if unknown.
     bytes: int = 0  # Total size of all files.
-    created: float = 0.0  # Unix time of the commit. For display only.
+    created: float = 0.0  # Unix time of the commit. It is not used to order checkpoints.
     finite: bool = True  # False if any weight is NaN or Inf.
     measured: Mapping[str, float] = msgspec.field(default_factory=dict)
     """The value of the `--keep-best` metric, if this exact state was evaluated."""
+    steps_before_spikes: tuple[int, ...] = ()  # Retention keeps the latest checkpoint up to each of these steps.
+    normal_loss_step: int | None = None  # The same for the last normal loss, which a spike may yet follow.
     parts: str = ""
     """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
@@ -128,6 +130,8 @@ def draft_manifest(
     chain: int = 0,
     verified_steps: int = 0,
     measured: Mapping[str, float] | None = None,
+    steps_before_spikes: Iterable[int] = (),
+    normal_loss_step: int | None = None,
     parts: str = "",
     after_failure: bool = False,
     requires: Iterable[str] = (),
@@ -158,6 +162,8 @@ def draft_manifest(
         bytes=index.bytes + sum(chunk.bytes for chunk in chunks),
         finite=finite,
         measured=measured or {},
+        steps_before_spikes=tuple(steps_before_spikes),
+        normal_loss_step=normal_loss_step,
         parts=parts,
         after_failure=after_failure,
         requires=tuple(requires),

@@ -3,7 +3,8 @@
 The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
 `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
 latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot. The final checkpoint
-of an earlier training of the script is kept for as long as a remaining checkpoint requires it.
+of an earlier training of the script is kept for as long as a remaining checkpoint requires it. The policy also keeps
+one checkpoint from before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
 
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
 therefore never deletes what an unrelated run saved.
@@ -93,7 +94,7 @@ def best(goal: str, manifests: Iterable[Manifest]) -> str:
 
 
 def find_deletable(
-    listed: Sequence[Listed], *, run: str, keep: int, goal: str = ""
+    listed: Sequence[Listed], *, run: str, keep: int, goal: str = "", keep_every: float = 0.0
 ) -> tuple[tuple[StoragePath, Manifest, str], ...]:
     """Return `(directory, manifest, reason)` for each checkpoint that the retention policy may delete, oldest first.
 
@@ -102,16 +103,23 @@ def find_deletable(
         run: The current run. Only its checkpoints and those that it was resumed from are considered.
         keep: Number of latest checkpoints to keep. At least one is kept.
         goal: The value of `--keep-best`. The best checkpoint by that metric is also kept.
+        keep_every: The value of `--keep-every` in seconds, or 0 if it is not set.
     """
     keep = max(1, keep)
     own = [
         (item, item.manifest) for item in listed if item.manifest is not None and not item.problem and not item.foreign
     ]
-    lineage = _lineage_checkpoints([manifest for _, manifest in own], run)
+    runs = ancestry([manifest for _, manifest in own], run)
+    related = [manifest for _, manifest in own if manifest.run in runs]
+    lineage = _lineage_checkpoints(related, run)
+    # A protected checkpoint of an earlier run must expire eventually, although no chain of parents leads to it.
+    lineage |= _before_spikes([manifest for manifest in related if manifest.checkpoint in lineage], related, keep)
     own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
     valid = [manifest.checkpoint for _, manifest in own if manifest.finite and not manifest.after_failure]
     kept = {manifest.checkpoint for _, manifest in own[:1]} | set(valid[:keep])
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
+    kept |= _before_spikes([manifest for _, manifest in own[:1]], related, keep)
+    kept |= _first_of_intervals(related, keep_every)
     expired = {manifest.checkpoint for item, manifest in own if not item.pinned} - kept
     required = _required_directories(listed, without=expired)
     deletable = [
@@ -120,6 +128,30 @@ def find_deletable(
         if manifest.checkpoint in expired and manifest.directory not in required
     ]
     return (*_obsolete_late(listed, [manifest for _, manifest in own], run), *reversed(deletable))
+
+
+def latest_up_to(manifests: Iterable[Manifest], step: int) -> Manifest | None:
+    """Return the latest checkpoint with finite weights and at most `step` steps, given a lineage, latest first."""
+    return next((manifest for manifest in manifests if manifest.finite and manifest.step <= step), None)
+
+
+def _before_spikes(protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int) -> set[str]:
+    """Return the checkpoints that the manifests in `protectors` reserve for a rollback after a loss spike."""
+    steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
+    if keep > 1:  # With `--keep 1`, this precaution would permanently double the disk usage.
+        steps |= {manifest.normal_loss_step for manifest in protectors if manifest.normal_loss_step is not None}
+    return {found.checkpoint for step in steps if (found := latest_up_to(lineage, step)) is not None}
+
+
+def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]:
+    """Return the first checkpoint of each interval. The intervals are fixed, so a deletion does not shift them."""
+    if not seconds:
+        return set()
+    first: dict[float, str] = {}
+    for manifest in reversed(lineage):
+        if manifest.finite and not manifest.after_failure:
+            first.setdefault(manifest.created // seconds, manifest.checkpoint)
+    return set(first.values())
 
 
 def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set[str]:

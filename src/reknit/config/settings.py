@@ -29,6 +29,7 @@ from .value_types import (
     Directory,
     HostSource,
     HttpUrl,
+    Interval,
     JobName,
     KeyValues,
     Labels,
@@ -478,6 +479,13 @@ class CheckpointSettings:
         modes=BOTH,
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
+    keep_every: Interval = _setting(
+        0.0,
+        "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for rollbacks. A number "
+        "without a unit means seconds. 0 keeps no such checkpoints.",
+        modes=BOTH,
+        metavar="DURATION",
+    )
     keep_best: MetricGoal = _setting(
         "",
         "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in restart mode or by "

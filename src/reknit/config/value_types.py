@@ -101,6 +101,11 @@ def _duration(value: Any) -> float:
     raise ValueError(value)
 
 
+def _duration_or_seconds(value: Any) -> float:
+    text = str(value).strip()
+    return _duration(f"{text}s" if text[-1:].isdigit() else text)
+
+
 def _metric_goal(value: Any) -> str:
     text = str(value).strip()
     return f"min:{text}" if text.endswith("loss") and ":" not in text else text
@@ -166,6 +171,7 @@ Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
+Interval = Annotated[float, Meta(description="a number of seconds, or a duration such as 6h"), _duration_or_seconds]
 
 JobName = Annotated[str, _name(MAX_NAME)]
 NodeName = Annotated[str, _name(MAX_NODE)]

@@ -99,7 +99,15 @@ from .lease import (
     Taken,
 )
 from .node import AgentJoined, AgentLeft, NodePrepared, NodeQuarantined, NodeReady, NodeResizing, NodeUnhealthy
-from .numerics import FaultKind, FaultOutcome, NumericalChecks, NumericalFault, NumericalFaultReported
+from .numerics import (
+    FaultKind,
+    FaultOutcome,
+    LossSpike,
+    LossSpikesChanged,
+    NumericalChecks,
+    NumericalFault,
+    NumericalFaultReported,
+)
 from .reduction import ReductionSelected, ReductionServerJoined, ReductionServerLeft
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted

@@ -11,7 +11,7 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     """Reports that the monitor service raised or cleared an alert. Each incident is raised and cleared once."""
 
     alert: str  # Stable name of the alert rule, such as `worker-lost`.
-    subject: str  # Name of the worker, node or job that the alert concerns.
+    subject: str  # Name of the worker, node, job or step that the alert concerns.
     state: Literal["raised", "cleared"]  # Whether the incident started (`raised`) or ended (`cleared`).
     severity: Literal["info", "warning", "critical"]  # How urgently the incident needs attention.
     reason: str  # Human-readable description of the condition.

@@ -43,6 +43,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_every_steps: int = 0  # Steps between periodic checkpoints. 0 disables this schedule.
     checkpoint_every_seconds: float = 0.0  # Seconds between periodic checkpoints. 0 disables this schedule.
     checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
+    keep_every: float = 0.0  # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
     keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     mode: Mode = "ring"  # Whether the run uses restart mode or ring mode.
     max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.

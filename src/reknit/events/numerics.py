@@ -53,3 +53,22 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
     def requires_health_check(self, node: str) -> bool:
         """Return whether a node of the attempt must pass its health check before it runs ranks again."""
         return self.is_recurring_non_finite or (self.outcome != "transient" and node == self.fault.node)
+
+
+class LossSpike(Part, frozen=True):
+    """A sudden rise of the loss that a script logs."""
+
+    step: int  # The first step in which an unusually high loss was observed.
+    loss: float  # The highest loss until the spike was detected.
+    normal_loss: float  # The last normal loss.
+    good_step: int  # Retention keeps the latest checkpoint up to this step, which precedes the last normal loss.
+    recovery_level: float  # The spike has ended when the mean of the recent losses is back at this value.
+    has_recovered: bool = False
+    has_checkpoint: bool | None = None  # Whether `good_step` has a checkpoint. None if the storage did not respond.
+
+
+class LossSpikesChanged(Event, frozen=True, tag="job.loss_spikes"):
+    """Reports that the loss has spiked or recovered, or that the ranks have restored a state with earlier spikes."""
+
+    run: str
+    spikes: tuple[LossSpike, ...]  # All spikes for which a checkpoint is retained, oldest first.

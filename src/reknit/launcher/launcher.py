@@ -72,6 +72,7 @@ from .outcome import (
     final_summary,
     goodput_line,
     local_outcome,
+    loss_spike_advice,
     next_steps,
     nodes_that_may_continue,
     numerical_fault_advice,
@@ -667,6 +668,7 @@ class Launch:
         seen, seconds = self._observer, time.monotonic() - self._started
         ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
         summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
+        summary += loss_spike_advice(seen.status, lambda flags: repeat_command(self._order, flags))
         summary += numerical_fault_advice(seen.status, lambda flags: repeat_command(self._order, flags))
         goodput = goodput_line(seen.timeline, seen.status)
         # People and schedulers look for the cause of a failure at the end of the output.

@@ -33,6 +33,7 @@ from reknit.report.timeline import Timeline
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
 from reknit.runtime.formatting import format_count, format_duration, format_names
+from reknit.status.loss_spikes import advise_rollback, describe_spike, most_important
 from reknit.status.resume_checks import decisive_test, summarize_checks
 from reknit.status.status import CheckpointStatus, Status
 
@@ -338,6 +339,15 @@ def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]]
         )
     lines.append("if the script handles non-finite values itself, add --on-numerical-fault alert")
     return [(f"  {line}", "") for line in lines]
+
+
+def loss_spike_advice(status: Status, command: Callable[[Mapping[str, str]], str]) -> list[tuple[str, Color]]:
+    """Return the loss spikes of a run and how to undo them. `command` adds flags to the run's command."""
+    lines: list[tuple[str, Color]] = []
+    for spike in most_important(status.loss_spikes):
+        advice = advise_rollback(spike, status.job, command({"--rollback-to": str(spike.good_step)}))
+        lines.append((f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"))
+    return lines
 
 
 def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:

@@ -30,7 +30,8 @@ _EVENTS = {
     "agent": {
         "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
         "job": "restart history_changed history_refused "
-        "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked numerical_fault",
+        "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked "
+        "loss_spikes numerical_fault",
         "monitor": "silenced",
         "node": "joined ready resizing prepared unhealthy left",
         "reduction": "joined left selected",  # Reduction servers have this role too.

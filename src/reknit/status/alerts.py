@@ -267,6 +267,13 @@ class AlertType(enum.Enum):
         description="Two workers computed different results for the same evaluation batch.",
         action="Make the evaluation depend only on the weights and the samples.",
     )
+    LOSS_SPIKE = AlertDefinition(
+        name="loss-spike",
+        severity="warning",
+        description="In restart mode, several consecutive values of the logged loss were more than six standard "
+        "deviations above its recent mean. A checkpoint from before the spike is kept.",
+        action="If the loss does not recover, roll back with the command in the alert or in the final summary.",
+    )
     RESUME_DIFFERS = AlertDefinition(
         name="resume-differs",
         severity="critical",

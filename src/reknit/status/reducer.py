@@ -27,6 +27,7 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    LossSpikesChanged,
     Member,
     MilestoneReached,
     NodeHeartbeat,
@@ -157,7 +158,10 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case CheckpointRestored() if event.run == status.run:
             return _apply_restore(status, event)
         case MilestoneReached(milestone="restore") if event.run == status.run:
-            return change(status, saving=change(status.saving, started=(event.step, now)))
+            spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
+            return change(status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes)
+        case LossSpikesChanged() if event.run == status.run:
+            return change(status, loss_spikes=event.spikes)
         case RingRecovered():
             worlds = tuple(
                 change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds

@@ -21,6 +21,7 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     ListedHost,
+    LossSpike,
     Mode,
     NodeHeartbeat,
     NodeProgress,
@@ -195,6 +196,7 @@ class Status:
     loss: float | None = None
     # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
     reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
+    loss_spikes: tuple[LossSpike, ...] = ()  # Restart mode: the spikes for which a checkpoint is retained.
     losses: tuple[tuple[int, float], ...] = ()
     # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)

@@ -135,3 +135,31 @@ def test_final_checkpoint_of_a_training_is_kept_while_a_remaining_checkpoint_req
     listed += [item(30), item(20), item(10)]
     assert deleted_steps(listed, keep=1) == [20, 50]
     assert find_dependent_run(listed, "r-30") == "r"
+
+
+def with_fields(listed: Listed, **fields: object) -> Listed:
+    return dataclasses.replace(listed, manifest=msgspec.structs.replace(listed.manifest, **fields))
+
+
+def test_checkpoint_before_last_normal_loss_is_kept_before_a_spike_is_known() -> None:
+    listed = [with_fields(item(60), normal_loss_step=25), *map(item, STEPS[1:])]
+    assert deleted_steps(listed) == [10, 30, 40]
+    assert deleted_steps(listed, keep=1) == [10, 20, 30, 40, 50]
+
+
+def test_checkpoint_before_a_spike_survives_a_requeue_and_expires_with_the_spike() -> None:
+    protector = with_fields(item(60, parent="r-50"), steps_before_spikes=(25,), earlier_runs=("old",))
+    listed = [protector, item(20, run="old")]
+    assert deleted_steps(listed, keep=1) == []
+    assert deleted_steps([item(70, parent="r-60"), *listed], keep=1) == [20, 60]
+
+
+def test_first_checkpoint_of_each_interval_is_kept_across_requeues() -> None:
+    listed: list[Listed] = []
+    for hour in range(1, 80):
+        runs = [f"r{number}" for number in range(hour // 5 + 1)]
+        new = item(hour, run=runs[-1], parent=listed[0].manifest.checkpoint if listed else "")
+        listed.insert(0, with_fields(new, created=hour * 3600, earlier_runs=tuple(runs[:-1])))
+        deleted = {path for path, *_ in find_deletable(listed, run=runs[-1], keep=2, keep_every=86400)}
+        listed = [one for one in listed if one.path not in deleted]
+    assert [one.manifest.step for one in listed] == [79, 78, 72, 48, 24, 1]

@@ -17,7 +17,10 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     LoggedValue,
+    LossSpike,
+    LossSpikesChanged,
     Member,
+    MilestoneReached,
     NodeHeartbeat,
     NodeProgress,
     NodeReady,
@@ -73,6 +76,18 @@ class Job(ReducerHarness[View]):
         """End the run, and return the text and the color of the launcher's line about its outcome."""
         self.publish(JobFinished(run="r", outcome="completed"))
         return final_summary(RunSummary("completed", "", 0.0, self.state.status, Failures()))[0]
+
+
+@pytest.mark.parametrize(
+    ("has_checkpoint", "advice"), [(True, "--rollback-to 80`"), (False, "no checkpoint"), (None, "up to step 80")]
+)
+def test_each_loss_spike_raises_an_alert_until_it_is_rolled_back(has_checkpoint: bool | None, advice: str) -> None:
+    job = Job()
+    spikes = tuple(LossSpike(step, 90.0, 1.0, 80, 1.0, has_checkpoint=has_checkpoint) for step in (100, 400))
+    job.publish(LossSpikesChanged("r", spikes[:1]), LossSpikesChanged("r", spikes))
+    assert [advice in alert.suggestion for alert in job.raised("loss-spike")] == [True, True]
+    job.publish(MilestoneReached("r", job.generation, "restore", 200))
+    assert list(job.state.status.alerts) == [("loss-spike", "step-100")]
 
 
 def test_each_failure_raises_one_alert() -> None:

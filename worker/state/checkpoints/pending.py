@@ -55,6 +55,8 @@ class PendingCheckpoint:
     evaluation: Mapping[str, float] | None = None
     after_failure: bool = False
     requires: Sequence[str] = ()
+    steps_before_spikes: Sequence[int] = ()
+    normal_loss_step: int | None = None
     parts: str = ""
     terms: Terms | None = None
     chain: int = 0
@@ -112,6 +114,8 @@ class PendingCheckpoint:
             chain=self.chain,
             verified_steps=0 if self.verified_steps is None else self.verified_steps(parent),
             measured=self.evaluation,
+            steps_before_spikes=self.steps_before_spikes,
+            normal_loss_step=self.normal_loss_step,
             parts=self.parts,
             after_failure=self.after_failure,
             requires=self.requires,

@@ -26,6 +26,7 @@ from reknit.checkpoint.manifest import (
     checkpoint_id,
 )
 from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.policy import latest_up_to
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.config.child_process_env import RunContext
@@ -41,7 +42,7 @@ from reknit.worker.state.saved import SavedState, Source
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.contents import WrittenPart
-from reknit.worker.state.snapshots.parts import Part, SnapshotId
+from reknit.worker.state.snapshots.parts import Part, SnapshotId, loss_history_of
 from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
 from .chunk_plan import ChunkPlan
@@ -52,6 +53,7 @@ from .source import CheckpointSource, encode_parts
 from .writer import CHUNK_BYTES, MAX_THREADS
 
 _POLL_INTERVAL = 0.25  # Seconds between the collectives in which waiting ranks compare their progress.
+_COMMIT_TIMEOUT = 30.0  # Seconds by which a checkpoint in progress may delay the alert about a loss spike.
 _FAILED_EXIT_TIMEOUT = 1.0  # Seconds by which a commit may delay the exit of a script that has failed.
 
 
@@ -136,6 +138,25 @@ class Checkpoints:
         ours = (latest.step, max(0.0, time.time() - latest.created)) if latest is not None else (0, math.inf)
         step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
         return int(step), age
+
+    def latest_step_up_to(self, step: int) -> int | None:
+        """Return the step of the latest checkpoint up to ``step``, or None. Any thread of one rank may call this.
+
+        Raises:
+            StoreUnreachable: If the storage is unavailable, or is still writing the only such checkpoint.
+        """
+        context = self._context
+        awaited = [pending for pending in self._committer.unfinished if pending.step <= step]
+        have_ended = self._committer.wait_for(lambda: all(one.has_ended for one in awaited), _COMMIT_TIMEOUT)
+        listed = list_within(context.checkpoint_dir, context.job)
+        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        found = latest_up_to([item.manifest for item in usable if item.manifest and not item.problem], step)
+        if found is not None:
+            return found.step
+        is_outcome_known = have_ended and self._group.rank == 0  # Only rank 0 waits for the commit.
+        if awaited and not is_outcome_known:
+            raise StoreUnreachable(f"the checkpoint of step {awaited[0].step} is not committed yet")
+        return None
 
     def latest_position(self) -> Position | None:
         """Return the position of this run's latest checkpoint. If the storage is unavailable, the event log decides."""
@@ -228,6 +249,10 @@ class Checkpoints:
             after_failure=after_failure,
             requires=list(filter(None, parts[0].final_checkpoints)),
         )
+        if (losses := loss_history_of(parts)) is not None:
+            pending.steps_before_spikes = [spike.good_step for spike in losses.spikes]
+            if losses.last_normal is not None and not parts[0].is_result:
+                pending.normal_loss_step = losses.last_normal.step
         if self._group.rank == 0:
             pending.parts = encode_parts(parts, CHUNK_BYTES)
             pending.build_index = functools.cache(lambda: _index(empty, descriptions, plan))

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit.worker.state.loss_history import LossHistory
+
 _MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
 NAN_MARK = 0xFFFFFF << 40
 """The bits that are set in the digest of weights that contain NaN."""
@@ -49,6 +51,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     loop_ended: bool = False  # An outermost loop had run to its end.
     is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
     evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
+    losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
     final_checkpoints: tuple[str | None, ...] = ()
     """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
 
@@ -61,6 +64,11 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     def generation(self) -> int:
         """The membership generation in which the snapshot was taken."""
         return self.snapshot[0]
+
+
+def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
+    """Return the loss history of a snapshot, given all its parts."""
+    return next((part.losses for part in parts if part.losses is not None), None)
 
 
 class StepDigests(NamedTuple):

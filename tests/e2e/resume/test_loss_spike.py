@@ -1,0 +1,26 @@
+"""The alert about a loss spike, the protected checkpoint and the printed rollback command, in real jobs."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from support.launcher_comparison import reknit_run, result_line, run, torchrun
+from support.launchers import WITH_TORCH, Sandbox
+
+
+def test_printed_command_undoes_the_spike_of_an_earlier_run(sandbox: Sandbox) -> None:
+    expected = run(sandbox, torchrun(2), "loss_spike", "", STEPS="200")
+    launcher = reknit_run(2, "--job=spiky", "--checkpoint-every-steps=20", "--keep=2")
+    first = run(sandbox, launcher, "loss_spike", "", STEPS="150", SPIKE_AT="70", **WITH_TORCH)
+    assert "`reknit restart --job spiky --rollback-to " in first.shown
+
+    resumed = run(sandbox, [*launcher, "--resume=latest"], "loss_spike", "", STEPS="200", **WITH_TORCH)
+    assert result_line(resumed.out) != result_line(expected.out)
+    (command,) = re.findall(r"`reknit (run .*--rollback-to.*)`", resumed.shown)
+
+    repeated = sandbox.call(
+        *shlex.split(command), env=sandbox.env | {"STEPS": "200", "OMP_NUM_THREADS": "1", **WITH_TORCH}
+    )
+    assert result_line(repeated.out) == result_line(expected.out)
+    assert "the loss spiked" not in repeated.shown

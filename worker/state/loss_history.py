@@ -1,0 +1,115 @@
+"""Detects spikes in a sequence of losses. All functions are pure. See docs/design/loss-spikes.md."""
+
+from __future__ import annotations
+
+import math
+import statistics
+
+import msgspec
+from msgspec.structs import replace
+
+from reknit.events import LossSpike
+
+WINDOW = 128  # This number and `_OUTLIER_DEVIATIONS` are the defaults of OLMo-core's `SkipStepOptimizer`.
+MAX_SPIKES = 3
+_OUTLIER_DEVIATIONS = 6
+_NORMAL_DEVIATIONS = 2  # A loss between the two limits may be the beginning of a spike.
+_OUTLIERS_PER_SPIKE = 5  # The default of LLM Foundry's `KillLossSpike`.
+_EXTREME_MARGINS = 10  # Two outliers of this size suffice, because five entries of a sparse log can take hours.
+_MIN_VALUES = 4
+_WARMUP_STEPS = 50
+_RELATIVE_MARGIN = 0.1  # A fraction of `LossHistory.scale`. The deviation of a converged loss is almost zero.
+_ABSOLUTE_MARGIN = 0.01  # For a loss that starts at zero, as that of a policy gradient does.
+_RECOVERY_TOLERANCE = 0.1  # A fraction of the smallest margin.
+_MAX_MAGNITUDE = 1e100  # Sums must not overflow.
+
+
+class Loss(msgspec.Struct, frozen=True, array_like=True):
+    """A logged loss."""
+
+    step: int  # The number of steps that had been completed when the script logged it.
+    value: float
+
+
+class LossHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the detector. Its size is bounded, and it is saved with each snapshot."""
+
+    first_step: int = 0  # The step at which the current training started.
+    latest_step: int | None = None
+    window: tuple[float, ...] = ()  # The latest losses before `outliers`.
+    scale: float = 0.0  # The median magnitude of the losses during the warmup.
+    last_normal: Loss | None = None
+    outliers: tuple[Loss, ...] = ()  # The latest consecutive outliers, which are not a spike yet.
+    since_spike: int | None = None  # The number of losses since the latest spike of the training.
+    spikes: tuple[LossSpike, ...] = ()  # Oldest first.
+
+
+def start_training(history: LossHistory, step: int) -> LossHistory:
+    """Return the history for a further training, whose losses are not comparable with the earlier ones."""
+    return LossHistory(first_step=step, spikes=history.spikes)
+
+
+def observe(history: LossHistory, loss: Loss) -> LossHistory:
+    """Return the history after a loss. Only the first finite loss of each step counts."""
+    if loss.step == history.latest_step or not math.isfinite(loss.value):
+        return history
+    loss = Loss(loss.step, max(-_MAX_MAGNITUDE, min(loss.value, _MAX_MAGNITUDE)))
+    history = replace(history, latest_step=loss.step, outliers=(*history.outliers, loss))
+    window = history.window
+    if len(window) < _MIN_VALUES or loss.step - history.first_step < _WARMUP_STEPS:
+        scale = statistics.median(map(abs, (*window, loss.value)))
+        return _extend_window(replace(history, last_normal=loss, scale=scale))
+
+    mean = sum(window) / len(window)
+    deviation = math.dist(window, [mean] * len(window)) / math.sqrt(len(window) - 1)
+    smallest_margin = max(_RELATIVE_MARGIN * history.scale, _ABSOLUTE_MARGIN)
+    margin = max(_OUTLIER_DEVIATIONS * deviation, smallest_margin)
+    if loss.value <= mean + _NORMAL_DEVIATIONS * deviation:
+        history = replace(history, last_normal=loss)
+    if loss.value <= mean + margin:
+        return _extend_window(_mark_recoveries(history, mean))
+
+    extreme_count = sum(outlier.value > mean + _EXTREME_MARGINS * margin for outlier in history.outliers)
+    if len(history.outliers) < _OUTLIERS_PER_SPIKE and extreme_count < 2:
+        return history
+    if not _is_in_spike(history):
+        history = _add_spike(history, recovery_level=mean + _RECOVERY_TOLERANCE * smallest_margin)
+    return _extend_window(replace(history, since_spike=0))
+
+
+def _is_in_spike(history: LossHistory) -> bool:
+    """Return whether further outliers belong to the latest spike, as they do while a loss diverges."""
+    is_recent = history.since_spike is not None and history.since_spike < WINDOW
+    return is_recent and not history.spikes[-1].has_recovered
+
+
+def _extend_window(history: LossHistory) -> LossHistory:
+    """Move the pending losses into the window, so that the limit adapts to heavy tails and to a new level."""
+    values = [loss.value for loss in history.outliers]
+    window = (*history.window, *values)[-WINDOW:]
+    since_spike = None if history.since_spike is None else history.since_spike + len(values)
+    return replace(history, window=window, outliers=(), since_spike=since_spike)
+
+
+def _mark_recoveries(history: LossHistory, mean: float) -> LossHistory:
+    spikes = []
+    for spike in history.spikes:
+        recovers = spike.step > history.first_step and mean <= spike.recovery_level
+        spikes.append(replace(spike, has_recovered=True) if recovers else spike)
+    return replace(history, spikes=tuple(spikes))
+
+
+def _add_spike(history: LossHistory, *, recovery_level: float) -> LossHistory:
+    assert history.last_normal is not None
+    spike = LossSpike(
+        step=history.outliers[0].step + 1,
+        loss=max(outlier.value for outlier in history.outliers),
+        normal_loss=history.last_normal.value,
+        good_step=history.last_normal.step,
+        recovery_level=recovery_level,
+    )
+    earlier = list(history.spikes)
+    if len(earlier) == MAX_SPIKES:
+        # The oldest spikes without a recovery matter most, because all later states are affected by them.
+        earlier.remove(next((one for one in earlier if one.has_recovered), earlier[-1]))
+    return replace(history, spikes=(*earlier, spike))

@@ -1,0 +1,106 @@
+"""Passes the logged losses to the spike detector, and reports its findings. See docs/design/loss-spikes.md."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from reknit.checkpoint.deadline import LISTING_TIMEOUT, in_background
+from reknit.events import LossSpike, LossSpikesChanged
+from reknit.runtime.errors import ReknitError
+from reknit.worker.process import agent_channel
+from reknit.worker.process.metrics import recorder
+
+from .loss_history import Loss, LossHistory, observe, start_training
+
+
+class LossWatcher:
+    """The loss history of one rank. Only the lowest rank that logs a loss saves and reports its history.
+
+    Args:
+        find_checkpoint: Returns the step of the latest checkpoint up to a step, or None. It may block.
+    """
+
+    def __init__(
+        self, agent: socket.socket, run: str, *, rank: int, size: int, find_checkpoint: Callable[[int], int | None]
+    ) -> None:
+        self._agent = agent
+        self._run = run
+        self._rank = rank
+        self._size = size
+        self._find_checkpoint = find_checkpoint
+        self._history = LossHistory()
+        self._has_logged = False
+        self._is_selected = False
+        self._reported: tuple[LossSpike, ...] = ()
+        self._report: Future[None] | None = None
+        self._found_checkpoints: dict[int, int] = {}  # By the step of the spike.
+        recorder.on_sampled_loss = self.observe
+
+    @property
+    def priority(self) -> int:
+        """A number that is highest on the lowest rank that has logged a loss, or on rank 0 if no rank has."""
+        return self._size - self._rank if self._has_logged else -self._rank
+
+    def select(self, highest_priority: float) -> None:
+        """Determine whether this rank reports, given the maximum of :attr:`priority` over all ranks."""
+        self._is_selected = highest_priority == self.priority
+        self._report_changes()
+
+    def observe(self, step: int, value: float) -> None:
+        """Record a loss that the script has logged after ``step`` steps."""
+        self._has_logged = True
+        self._history = observe(self._history, Loss(step, value))
+        self._report_changes()
+
+    def start_training(self, step: int) -> None:
+        """Forget the losses of the previous training."""
+        self._history = start_training(self._history, step)
+
+    def restore(self, saved: LossHistory | None) -> None:
+        """Continue with the history that a snapshot or checkpoint contains."""
+        self._history = saved or LossHistory()
+
+    def history_to_save(self) -> LossHistory | None:
+        """Return the history for this rank's part of a snapshot, if any."""
+        if not self._is_selected:
+            return None
+        return replace(self._history, spikes=tuple(map(self._with_found_checkpoint, self._history.spikes)))
+
+    def flush(self) -> None:
+        """Wait briefly until the agent has the latest report."""
+        if self._report is not None:
+            wait([self._report], LISTING_TIMEOUT)
+
+    def _with_found_checkpoint(self, spike: LossSpike) -> LossSpike:
+        # Retention must keep the checkpoint that the alert has named, even if a later one is committed afterward.
+        return replace(spike, good_step=self._found_checkpoints.get(spike.step, spike.good_step))
+
+    def _report_changes(self) -> None:
+        spikes = self._history.spikes
+        if not self._is_selected or spikes == self._reported:
+            return
+        self._reported = spikes
+        previous = self._report
+        self._report = in_background(lambda: self._send(spikes, after=previous))
+
+    def _send(self, spikes: Sequence[LossSpike], *, after: Future[None] | None) -> None:
+        if after is not None:
+            wait([after])
+        located = tuple(self._locate(self._with_found_checkpoint(spike)) for spike in spikes)
+        self._found_checkpoints = {spike.step: spike.good_step for spike in located if spike.has_checkpoint}
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.SpikesChanged(LossSpikesChanged(self._run, located)))
+
+    def _locate(self, spike: LossSpike) -> LossSpike:
+        try:
+            step = self._find_checkpoint(spike.good_step)
+        except (ReknitError, OSError):
+            return spike
+        if step is None:
+            return replace(spike, has_checkpoint=False)
+        return replace(spike, has_checkpoint=True, good_step=step)
