@@ -33,14 +33,16 @@ def select_run(spec: JobSubmitted, last: RunRecord | None, saved: Collection[str
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits that run's request.
     """
     request = spec.history_request
-    if request is None or request.rollback_to is None:
+    if request is None:
         return spec
-    if last is None:
-        return replace(spec, resume=True)
-    previous = next((run for run in last.runs if run in saved), "")
-    if not last.completed and history.has_same_options(last.history_request, request):
-        return replace(spec, history_request=last.history_request, resume=True, resume_run=previous)
-    return replace(spec, resume=True, resume_run=spec.resume_run or previous)
+    named_run = spec.resume_run
+    if last is not None and not last.completed and history.has_same_options(last.history_request, request):
+        spec = replace(spec, history_request=last.history_request)
+        named_run = ""  # The previous run has already continued it.
+    if request.rollback_to is None:
+        return spec
+    previous = "" if last is None else next((run for run in last.runs if run in saved), "")
+    return replace(spec, resume=True, resume_run=named_run or previous)
 
 
 def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str) -> tuple[JobSubmitted, str]:
@@ -62,7 +64,7 @@ def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice:
             notice = f"rolling back run {spec.resume_run} to step {target.step}, checkpoint {target.checkpoint}"
         latest_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
         history.skipped_after(request, known.skipped_steps, latest_step)
-    elif request is not None:
+    elif request is not None and request.rollback_to is not None:
         notice += (
             f"; an earlier run of this command has already applied {history.format_flags(request)} (to roll back "
             f"again, pass --resume {spec.resume_run})"

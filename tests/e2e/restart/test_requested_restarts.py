@@ -91,3 +91,63 @@ def test_repeated_command_rolls_back_completed_run_once(sandbox: Sandbox) -> Non
     assert "already applied --rollback-to 400" in shown
     assert "completed 812." not in shown
     assert f"sum {TOTAL}" in shown
+
+
+TRAINER = """
+import os, time, lightning, torch, reknit.lightning
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.total = torch.nn.Parameter(torch.zeros(()))
+    def training_step(self, batch):
+        print(f"step {self.global_step}.")
+        if self.global_step > 100 and not os.path.exists("finish"):
+            time.sleep(0.3)
+        return -self.total * batch.sum()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1.0)
+
+model = Model()
+trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, enable_progress_bar=False)
+reknit.lightning.attach(trainer)
+trainer.fit(model, torch.utils.data.DataLoader(range(500)))
+print("sum", int(model.total))
+"""
+TWO_TRAININGS = """
+import os, time, torch.distributed as dist, reknit
+dist.init_process_group("gloo")
+is_faulty = os.path.exists("faulty")
+state = reknit.State(total=0)
+for step in state.loop(range(1, 151)):
+    state.total += 0 if is_faulty and step > 100 else step
+for step in state.loop(range(151, 2001 if is_faulty else 301)):
+    state.total += step
+    print(f"completed {step}.")
+    time.sleep(0.3 * is_faulty)
+print("sum", state.total)
+"""
+
+
+def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", TRAINER)
+    run = sandbox.start("run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py")
+    run.until("step 105.")
+    assert "Trainer" in sandbox.call("restart", "--job", "t", "--skip-steps", "490", code=2).shown
+    sandbox.call("restart", "--job", "t", "--rollback-to", "100")
+    sandbox.open("finish")
+    assert run.wait() == 0, run.shown
+    assert f"sum {sum(range(500))}" in run.shown
+
+
+def test_nodes_roll_back_to_oldest_checkpoint_in_earlier_training(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", TWO_TRAININGS)
+    sandbox.open("faulty")
+    flags = "--job", "t", "--nnodes", "2:3", "--checkpoint-every-steps", "100", "--keep", "2"
+    nodes = [sandbox.start("run", *flags, "--node", name, "train.py") for name in "ab"]
+    nodes[0].until("completed 155.")
+    (sandbox.directory / "faulty").unlink()
+    sandbox.call("restart", "--job", "t", "--rollback-to", "100")
+    for node in nodes:
+        assert node.wait() == 0, node.shown
+        assert f"sum {sum(range(301))}" in node.shown
