@@ -8,7 +8,6 @@ The files are numbered without gaps and never modified, so that a reader depends
 from __future__ import annotations
 
 import contextlib
-import os
 from pathlib import Path
 
 import msgspec
@@ -31,7 +30,7 @@ def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
     if isinstance(job_directory, Path):
         # Opening a directory makes an NFS client revalidate the names that it has cached as missing.
         with contextlib.suppress(OSError):
-            os.close(os.open(job_directory / RUN_RECORDS, os.O_RDONLY | os.O_DIRECTORY))
+            next((job_directory / RUN_RECORDS).iterdir(), None)
     changes: list[RecordedChange] = []
     while True:
         path = change_path(job_directory, len(changes) + 1)
