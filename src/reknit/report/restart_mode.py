@@ -42,9 +42,9 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
             timeline = _milestone(timeline, attempt, event, at)
         case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = timeline.amend(_recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps)
-        case NumericalFaultReported(run=status.run, generation=attempt.generation):
+        case NumericalFaultReported() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = _numerical_fault(timeline, attempt, event, at)
-        case HistoryChanged(run=status.run, generation=attempt.generation):
+        case HistoryChanged() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = _history_changed(timeline, attempt, event, at)
         case CheckpointCommitted() if attempt.saving_in_recovery is not None:
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
