@@ -77,7 +77,11 @@ class HistoryRequests:
         ours = self._current_history() if self._group.rank == 0 else None
         self._history = self._group.all_gather(ours, History | None)[0]
         for request in self._history.pending:
-            self._publish(self._decide(request))
+            outcome = self._decide(request)
+            self._publish(outcome)
+            if isinstance(outcome, HistoryChanged):  # The steps that a replay would check are no longer the next ones.
+                checks = msgspec.structs.replace(self._attached.numerical_checks, replay=None)
+                self._attached = msgspec.structs.replace(self._attached, numerical_checks=checks)
         return self._attached.with_history(self._history)
 
     def _current_history(self) -> History:
