@@ -2,9 +2,10 @@
 
 The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
 `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
-latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot. The final checkpoint
-of an earlier training of the script is kept for as long as a remaining checkpoint requires it. The policy also keeps
-one checkpoint from before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
+latest of all, or links an earlier run's recent checkpoints to the lineage. The same holds for a checkpoint that a
+failing job wrote from its last snapshot. The final checkpoint of an earlier training of the script is kept for as long
+as a remaining checkpoint requires it. The policy also keeps one checkpoint from before each recorded loss spike, and
+the first checkpoint of each interval of `--keep-every`.
 
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
 therefore never deletes what an unrelated run saved.
@@ -117,6 +118,9 @@ def find_deletable(
     own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
     valid = [manifest.checkpoint for _, manifest in own if manifest.finite and not manifest.after_failure]
     kept = {manifest.checkpoint for _, manifest in own[:1]} | set(valid[:keep])
+    if own and own[0][1].checkpoint in valid:
+        # A failed run's last checkpoint links to that run's earlier ones, which would otherwise never expire.
+        kept |= {manifest.checkpoint for _, manifest in own if manifest.run != run and manifest.parent in valid[:keep]}
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
     kept |= _before_spikes([manifest for _, manifest in own[:1]], related, keep)
     kept |= _first_of_intervals(related, keep_every)
@@ -184,9 +188,10 @@ def find_expired_abandoned(
     runs = ancestry(manifests, run)
     usable = [item.manifest for item in listed if item.manifest is not None and not item.problem]
     numbers = [manifest.number for manifest in usable if manifest.run in runs and manifest.finite]
+    required = _required_directories(listed, without=set())  # By a run that has branched off before the rollback.
     for item in listed:
         abandoned = item.manifest
-        if abandoned is None or not item.is_abandoned or item.pinned:
+        if abandoned is None or not item.is_abandoned or item.pinned or abandoned.directory in required:
             continue
         is_expired = sum(number > abandoned.number for number in numbers) >= max(1, keep)
         if is_expired and not runs.isdisjoint(ancestry(manifests, abandoned.run)):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple
 
 from reknit.bus.bus import Bus
+from reknit.checkpoint.manifest import run_of
 from reknit.events import (
     AgentLeft,
     Event,
@@ -345,9 +346,18 @@ def loss_spike_advice(status: Status, command: Callable[[Mapping[str, str]], str
     """Return the loss spikes of a run and how to undo them. `command` adds flags to the run's command."""
     lines: list[tuple[str, Color]] = []
     for spike in most_important(status.loss_spikes):
-        advice = advise_rollback(spike, status.job, command({"--rollback-to": str(spike.good_step)}))
+        advice = advise_rollback(spike, status.job, command(rollback_flags(status, spike.good_step)))
         lines.append((f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"))
     return lines
+
+
+def rollback_flags(status: Status, step: int) -> dict[str, str]:
+    """Return the flags that roll an ended run back, and that cannot be mistaken for a requeue of its own command."""
+    flags = {"--rollback-to": str(step)}
+    request = None if status.spec is None else status.spec.history_request
+    if request is not None and request.rollback_to == step and status.saving.checkpoint:
+        flags["--resume"] = run_of(status.saving.checkpoint)
+    return flags
 
 
 def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:

@@ -22,6 +22,7 @@ from reknit.events import (
     StepRanges,
 )
 from reknit.launcher.history_options import create_request
+from reknit.launcher.outcome import rollback_flags
 from reknit.launcher.submission import choose_starting_point
 from reknit.run import history
 from reknit.run.memory import remember
@@ -30,7 +31,7 @@ from reknit.runtime.errors import UsageError
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.status import requests
-from reknit.status.status import Status
+from reknit.status.status import CheckpointStatus, Status
 
 SKIPPED = StepRanges.parse("25")
 REQUEST = HistoryRequest(id="first", rollback_to=20, skip_steps=SKIPPED, resume="auto")
@@ -135,3 +136,10 @@ def test_skips_are_merged_or_cleared(text: str, expected: str) -> None:
 def test_invalid_steps_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected"):
         StepRanges.parse(text)
+
+
+def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned() -> None:
+    spec = JobSubmitted("b", "t", history_request=REQUEST)
+    status = Status("j", spec=spec, saving=CheckpointStatus(checkpoint="b-g3n1"))
+    assert rollback_flags(status, 20) == {"--rollback-to": "20", "--resume": "b"}
+    assert rollback_flags(status, 30) == {"--rollback-to": "30"}

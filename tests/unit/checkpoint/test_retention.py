@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
-from reknit.checkpoint.policy import find_deletable, find_dependent_run
+from reknit.checkpoint.policy import find_deletable, find_dependent_run, find_expired_abandoned
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
 CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")
@@ -163,3 +163,20 @@ def test_first_checkpoint_of_each_interval_is_kept_across_requeues() -> None:
         deleted = {path for path, *_ in find_deletable(listed, run=runs[-1], keep=2, keep_every=86400)}
         listed = [one for one in listed if one.path not in deleted]
     assert [one.manifest.step for one in listed] == [79, 78, 72, 48, 24, 1]
+
+
+def test_checkpoints_of_failed_runs_do_not_accumulate() -> None:
+    listed: list[Listed] = []
+    for step in range(1, 29):
+        runs = [f"r{number}" for number in range(step // 5 + 1)]
+        new = item(step, run=runs[-1], parent=listed[0].manifest.checkpoint if listed else "")
+        listed.insert(0, with_fields(new, after_failure=step % 5 == 4, earlier_runs=tuple(runs[:-1])))
+        deleted = {path for path, *_ in find_deletable(listed, run=runs[-1], keep=3)}
+        listed = [one for one in listed if one.path not in deleted]
+    assert [one.manifest.step for one in listed] == [28, 27, 26]
+
+
+def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None:
+    abandoned = [dataclasses.replace(item(step), is_abandoned=True, foreign=True, problem="x") for step in (30, 20)]
+    listed = [item(60), requiring(item(40, run="branch"), 30), *abandoned]
+    assert [manifest.step for _, manifest, _ in find_expired_abandoned(listed, run="r", keep=1)] == [20]

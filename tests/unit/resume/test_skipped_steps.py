@@ -5,20 +5,27 @@ from __future__ import annotations
 import pytest
 from torch.utils.data import DataLoader
 
-from reknit.worker.state.loops.skipped_steps import Iterations, count_iteration, yields_steps
+from reknit.events import StepRanges
+from reknit.runtime.errors import UsageError
+from reknit.worker.state.loops.skipped_steps import Iterations, record_inner_loop, yields_steps
 
 
-@pytest.mark.parametrize(
-    ("history", "expected"),
-    [("", False), ("s", True), ("e", False), ("sssse", False), ("eses", False), ("essse", True)],
-)
-def test_earlier_iterations_distinguish_steps_from_epochs(history: str, expected: bool) -> None:
-    """In a history, `s` is a step, and `e` is an iteration that encloses another loop."""
-    iterations = Iterations(enclosing=0, steps=0)
-    for kind in history:
-        count_iteration(iterations, is_step=kind == "s")
-    assert yields_steps(iterations, range(10)) == expected
+def test_loop_never_skips_after_it_has_contained_another_loop() -> None:
+    iterations = Iterations(has_steps=True, has_inner_loop=False, skipped_step=None)
+    assert yields_steps(iterations, range(10))
+    record_inner_loop(iterations, StepRanges.parse("4"))
+    assert not yields_steps(iterations, range(10))
+    assert not yields_steps(iterations, DataLoader([1]))
 
 
-def test_first_item_of_loader_is_step() -> None:
-    assert yields_steps(Iterations(enclosing=0, steps=0), DataLoader([1]))
+def test_inner_loop_after_a_skip_is_an_error_until_the_skips_are_cleared() -> None:
+    iterations = Iterations(has_steps=True, has_inner_loop=False, skipped_step=4)
+    with pytest.raises(UsageError, match="whole epoch as step 4"):
+        record_inner_loop(iterations, StepRanges.parse("4"))
+    record_inner_loop(iterations, StepRanges())
+
+
+def test_first_item_is_a_step_only_for_a_loader() -> None:
+    iterations = Iterations(has_steps=False, has_inner_loop=False, skipped_step=None)
+    assert yields_steps(iterations, DataLoader([1]))
+    assert not yields_steps(iterations, range(10))

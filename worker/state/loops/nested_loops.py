@@ -33,7 +33,7 @@ from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state
 from .pipeline_state import Histories
-from .skipped_steps import SkippedSteps, count_iteration
+from .skipped_steps import SkippedSteps
 from .worker_loaders import WorkerLoaders
 
 END = object()
@@ -353,15 +353,15 @@ class Loops:
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
-        iterations = self.skipped_steps.iterations(one.frame.ordinal for one in self._open)
-        if loop.frame.started and iterations["steps"]:
+        iterations = self.skipped_steps.enter_loop([one.frame.ordinal for one in self._open])
+        if loop.frame.started and iterations["has_steps"] and not iterations["has_inner_loop"]:
             self.skipped_steps.warn_if_none_runs(loop.remaining)
-        elif iterations["steps"]:
+        elif not loop.frame.started and iterations["has_steps"]:
             self._coordinator.inner_loop_starts(self._locate, resumable=self._can_resume_before_first_item(loop))
         while (item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)) is not END:
             self.start_step()
             self._has_raised = False
-            skips = self._saved is None and self.skipped_steps.skips(iterations, loop.iterable)
+            skips = self._saved is None and self.skipped_steps.skips(iterations, loop.iterable, loop.frame.started)
             if not skips:
                 yield item
             if loop not in self._open:
@@ -374,10 +374,10 @@ class Loops:
                 break
             # The code after a loop may use the variables of its last iteration, so one iteration must remain.
             last = loop.total == loop.frame.started
-            count_iteration(iterations, is_step=not loop.inner_loops)
             if loop.inner_loops:
                 self._coordinator.outer_iteration_completed(self._locate, resumable=not last and self._can_return())
             else:
+                iterations["has_steps"] = True
                 self.skipped_steps.warn_if_missed()
                 is_last_to_run = last or self.skipped_steps.covers_rest(loop.remaining)
                 self.complete_step(first=first or skips, resumable=not is_last_to_run or loop.total == 1)

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import TypedDict
 
 from torch.utils.data import DataLoader
 
+from reknit.events import StepRanges
 from reknit.runtime.errors import UsageError
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.verification.verdict import Condition
 
 
 class Iterations(TypedDict):
-    """The completed iterations of one ``state.loop()`` call, over all iterations of the loops around it."""
+    """What is known about one ``state.loop()`` call, over all iterations of the loops around it."""
 
-    enclosing: int  # Those that contained another loop.
-    steps: int  # The other ones. Those before the first enclosing one do not count, since they may be empty epochs.
+    has_steps: bool  # Whether an iteration has ended without an inner loop.
+    has_inner_loop: bool
+    skipped_step: int | None  # The first step that this loop has skipped.
 
 
 class SavedSkips(TypedDict):
@@ -26,21 +28,22 @@ class SavedSkips(TypedDict):
     loops: dict[str, Iterations]
 
 
-def count_iteration(iterations: Iterations, *, is_step: bool) -> None:
-    """Add a completed iteration."""
-    if is_step:
-        iterations["steps"] += 1
-        return
-    if not iterations["enclosing"]:
-        iterations["steps"] = 0
-    iterations["enclosing"] += 1
+def record_inner_loop(iterations: Iterations, skipped: StepRanges) -> None:
+    """Record that a loop contains another one. Raise ``UsageError`` if it has skipped an iteration as a step."""
+    step = iterations["skipped_step"]
+    if step is not None and step in skipped:
+        raise UsageError(
+            f"--skip-steps may have omitted a whole epoch as step {step}, because the loop that skipped it now "
+            "contains another state.loop()",
+            hint=f"resume with --skip-steps none and --rollback-to a checkpoint before step {step}, and use `continue` "
+            "in the script; do not pass evaluation loops to state.loop()",
+        )
+    iterations["has_inner_loop"] = True
 
 
 def yields_steps(iterations: Iterations, iterable: object) -> bool:
-    """Return whether a loop is known to iterate over steps, as opposed to epochs."""
-    if iterations["steps"] or iterations["enclosing"]:
-        return iterations["steps"] > iterations["enclosing"]  # A few steps may contain an evaluation loop.
-    return isinstance(iterable, DataLoader)
+    """Return whether a loop iterates over steps, as opposed to epochs, as far as its earlier iterations show."""
+    return not iterations["has_inner_loop"] and (iterations["has_steps"] or isinstance(iterable, DataLoader))
 
 
 class SkippedSteps:
@@ -62,9 +65,11 @@ class SkippedSteps:
             if saved["ranges"] != str(self._coordinator.skipped_steps):
                 self._coordinator.note_change(Condition.SKIPPED_STEPS)
 
-    def iterations(self, ordinals: Iterable[int]) -> Iterations:
-        """Return the counts of a loop, given the ``Frame.ordinal`` of each loop around it and its own."""
-        return self._loops.setdefault(".".join(map(str, ordinals)), Iterations(enclosing=0, steps=0))
+    def enter_loop(self, ordinals: Sequence[int]) -> Iterations:
+        """Return the record of a starting loop, given the ``Frame.ordinal`` of each loop around it and its own."""
+        if enclosing := ordinals[:-1]:
+            record_inner_loop(self._iterations(enclosing), self._coordinator.skipped_steps)
+        return self._iterations(ordinals)
 
     def covers_rest(self, remaining: int | None) -> bool:
         """Return whether all ``remaining`` steps of a loop, after the current one, are to be skipped."""
@@ -78,13 +83,18 @@ class SkippedSteps:
                 "are not set; if later code needs them, initialize them before the loop, or use --rollback-to"
             )
 
-    def skips(self, iterations: Iterations, iterable: object) -> bool:
-        """Return whether to omit the iteration that is starting. This is collective within a skipped range."""
+    def skips(self, iterations: Iterations, iterable: object, number: int) -> bool:
+        """Return whether to omit a loop's starting iteration ``number``. This is collective within a skipped range."""
         group = self._coordinator.group
         if not self._is_requested or not group.is_true_on_all(yields_steps(iterations, iterable)):
             return False
         if self._last_skipped != self._step - 1:
-            group.report(f"skipping from step {self._step} (--skip-steps {self._coordinator.skipped_steps})")
+            group.report(
+                f"skipping from step {self._step}, which is iteration {number} of the loop over a "
+                f"{type(iterable).__name__} (--skip-steps {self._coordinator.skipped_steps})"
+            )
+        if iterations["skipped_step"] is None:
+            iterations["skipped_step"] = self._step
         self._last_skipped = self._step
         return True
 
@@ -103,6 +113,10 @@ class SkippedSteps:
                 f"step {self._step} cannot be skipped, because it belongs to a Trainer and not to state.loop()",
                 hint="resume with --skip-steps none, and repair or replace the samples in the dataset",
             )
+
+    def _iterations(self, ordinals: Sequence[int]) -> Iterations:
+        unknown = Iterations(has_steps=False, has_inner_loop=False, skipped_step=None)
+        return self._loops.setdefault(".".join(map(str, ordinals)), unknown)
 
     def _covers(self, start: int, count: int | None) -> bool:
         if count is None or count <= 0:
