@@ -59,7 +59,9 @@ class FiniteCheck:
     def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
         """Return the level of each tensor, and the names of the buffers that are not statistics of a normalization."""
         modules = _modules(items)
-        named = [entry for path, module in modules.items() for entry in module.named_parameters(path)]
+        named: list[tuple[str, torch.Tensor]] = [
+            entry for path, module in modules.items() for entry in module.named_parameters(path)
+        ]
         for name, item in items.values.items():
             named += _optimizer_tensors(name, items.stand_in(item))
         buffers: set[str] = set()
