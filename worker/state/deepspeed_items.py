@@ -68,14 +68,10 @@ class EngineState:
         """Return the weights and the master weights that this rank owns, without gathering them."""
         if self._unsupported_feature():
             return []
-        return [*self._weights().values(), *self.master_weights()]
-
-    def master_weights(self) -> list[torch.Tensor]:
-        """Return the partitions that this rank's optimizer updates."""
-        return [] if self._unsupported_feature() else _deepspeed_compat.master_weights(self._engine.optimizer)
+        return [*self._weights().values(), *_deepspeed_compat.master_weights(self._engine.optimizer)]
 
     def optimizer_state(self) -> Any:
-        """Return the optimizer's state for each of the :meth:`master_weights`."""
+        """Return the optimizer's state, by the partition of the master weights that it belongs to."""
         return {} if self._unsupported_feature() else self._engine.optimizer.optimizer.state
 
     def is_accumulating(self) -> bool:

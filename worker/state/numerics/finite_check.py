@@ -95,8 +95,8 @@ def _modules(items: Items) -> dict[str, nn.Module]:
 def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the parameters and the state of an optimizer or of an engine's optimizer, and nothing for other items."""
     if isinstance(item, deepspeed_items.EngineState):
-        parameters = item.master_weights()
         state = item.optimizer_state()
+        parameters = list(state)
     elif isinstance(item, torch.optim.Optimizer):
         parameters = [parameter for group in item.param_groups for parameter in group["params"]]
         owner = getattr(item, "optim", None) if optimizers.is_zero_redundancy(item) else item
