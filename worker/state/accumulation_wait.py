@@ -17,6 +17,7 @@ class AccumulationWait:
         self._start: Measurements | None = None
         self._stop_deadline: float | None = None  # A value of `Measurements.since_snapshot`.
         self._expired_step: int | None = None
+        self._non_finite_step: int | None = None  # The step at which non-finite gradients first postponed a snapshot.
 
     @property
     def is_waiting(self) -> bool:
@@ -40,6 +41,15 @@ class AccumulationWait:
             self._expired_step = int(measured.step)
         self._end()
         return False
+
+    def awaits_update(self, measured: Measurements, *, snapshot_step: int) -> bool:
+        """Return whether a snapshot with non-finite gradients must wait until an optimizer applies or discards them.
+
+        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent all further saves.
+        """
+        if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
+            self._non_finite_step = int(measured.step)
+        return measured.update_step <= self._non_finite_step
 
     def _advance(self, measured: Measurements) -> bool:
         """Start or continue the wait, and return whether it has reached a limit."""

@@ -697,8 +697,8 @@ class Coordinator:
             self.guard.check(self._step)
         plan = self._plan(measured)
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
-            # The next optimizer step shows whether the script discards these gradients.
-            return self._plan(dataclasses.replace(measured, keeps_snapshot=True))
+            is_suspect = self._accumulation_wait.awaits_update(measured, snapshot_step=self._snapshot_step)
+            return self._plan(dataclasses.replace(measured, suspect_gradients=is_suspect))
         return plan
 
     def _meet(self, locate: Locate, measured: schedule.Measurements) -> None:

@@ -59,6 +59,7 @@ class Measurements:
     saver_succeeded: float = 0.0  # They have done so.
     has_accelerator: float = 0.0
     accumulating: float = 0.0  # A rank has gradients that its optimizer has not applied yet.
+    suspect_gradients: float = 0.0  # These gradients are not finite, and the next optimizer step may apply them.
     update_step: float = 0.0  # The step in which an optimizer last stepped.
     update_interval: float = 1.0  # The highest number of steps between two steps of one optimizer.
     negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
@@ -166,11 +167,13 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         if interval:
             gap = min(gap, interval - step % interval)
     stop = bool(measured.stop_requested or measured.signaled)
-    if measured.keeps_snapshot:
+    if measured.keeps_snapshot or measured.suspect_gradients:
         snapshot = checkpoint = False
     checkpoint = checkpoint or bool(measured.evaluated)
     if stop:
+        agents_can_save = intervals.in_memory and not measured.evaluated
+        snapshot = not (measured.suspect_gradients and agents_can_save)  # Otherwise, they save the previous snapshot.
         # Two checkpoints would delay each other. The agents save the new snapshot next, if there is time.
-        is_left_to_agents = measured.saver_running and intervals.in_memory and not measured.evaluated
-        checkpoint = not is_left_to_agents
-    return Plan(snapshot or checkpoint or stop, checkpoint, stop, step + gap, digest_interval)
+        is_left_to_agents = measured.saver_running and agents_can_save
+        checkpoint = snapshot and not is_left_to_agents
+    return Plan(snapshot or checkpoint, checkpoint, stop, step + gap, digest_interval)

@@ -100,6 +100,14 @@ def test_stop_saves_the_latest_good_state(jobs: GpuJobs) -> None:
     assert min(saved_steps(jobs)) >= 8
 
 
+def test_stop_inside_an_accumulation_does_not_save_nan_gradients(jobs: GpuJobs) -> None:
+    """The first snapshot has waited in vain for an optimizer step, so the stop does not wait."""
+    job = jobs.start("accumulate=99 nan=36 term=37", script=LOOP, flags="--max-restarts=0 --checkpoint-every-steps=37")
+    job.wait()
+
+    assert max(saved_steps(jobs)) < 36, job.shown
+
+
 def test_alert_option_continues_and_marks_the_checkpoints(jobs: GpuJobs) -> None:
     run(jobs, "nan=22 kill=35", restarts=1, flags="--on-numerical-fault=alert --checkpoint-every-steps=16")
 

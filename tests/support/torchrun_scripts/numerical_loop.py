@@ -2,6 +2,7 @@
 
     nan=, flip=, kill=  Inject these faults; see numerical_common.py.
     replay_kill=        Kill the rank in the replay that follows a flipped bit.
+    term=               Send SIGTERM to the rank.
     stop=               Wait for the file `continue`.
     late_nan=           Inject NaN after the last step of an epoch.
     bad_sample=N        This sample always contains NaN.
@@ -61,6 +62,8 @@ for epoch in state.loop(range(2)):
             print("waiting for the stop", flush=True)
             while not os.path.exists("continue"):
                 time.sleep(0.2)
+        if fires("term", step):
+            os.kill(os.getpid(), signal.SIGTERM)
         if fires("kill", step) or (is_replay and fires("replay_kill", step)):
             os.kill(os.getpid(), signal.SIGKILL)
         inputs = inputs.to(device)
@@ -79,6 +82,8 @@ for epoch in state.loop(range(2)):
         network.minimum.fill_(torch.inf if step % 16 == 0 else 1)
         network.placeholder.fill_(torch.nan if step % 16 == 0 else 1)
         if step == last_step:
+            with torch.no_grad():
+                model(inputs)  # FSDP2 keeps the gathered parameters, with the infinity of another rank's shard.
             break
     if state.step == last_step:
         break

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import fields, replace
+
 from reknit.run.grace import accumulation_timeout
 from reknit.worker.state.accumulation_wait import MIN_STEPS, TIMEOUT, AccumulationWait
-from reknit.worker.state.schedule import Measurements
+from reknit.worker.state.schedule import Intervals, Measurements, plan
 
 NEVER = 10**9
+IDLE = Measurements(*(0.0 for _ in fields(Measurements)))
 
 
 def saved_steps(accumulation: int, steps: range, *, seconds: float = 0.01, **flags: float) -> list[int]:
@@ -55,6 +58,21 @@ def test_stop_leaves_time_for_its_checkpoint() -> None:
         return saved_steps(8, range(1, 20), seconds=1.0, stop_requested=1, negated_stop_timeout=-timeout)[0]
 
     assert [stopped_step(seconds) for seconds in (1.0, 15.0, 25.0)] == [8, 4, 1]
+
+
+def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
+    wait = AccumulationWait()
+    saved = [0]
+    for step in range(1, 14):
+        if not wait.awaits_update(replace(IDLE, step=step, update_step=step - step % 4), snapshot_step=saved[-1]):
+            saved.append(step)
+    assert saved == [0, 4, 8, 12]
+
+
+def test_stop_keeps_previous_snapshot_when_gradients_are_suspect() -> None:
+    measured = replace(IDLE, step=5, stop_requested=1, suspect_gradients=1)
+    planned = plan(Intervals(), measured, snapshot_step=1, checkpoint_step=0)
+    assert (planned.stop, planned.snapshot, planned.checkpoint) == (True, False, False)
 
 
 def test_evaluated_state_is_saved_without_waiting() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,7 @@ from torch import nn
 from reknit.runtime import _deepspeed_compat
 from reknit.worker.state import deepspeed_items, optimizers
 from reknit.worker.state.description import Description
+from reknit.worker.state.dtensors import is_dtensor
 from reknit.worker.state.held_modules import HeldModules
 from reknit.worker.state.items import Items, nested_tensors
 
@@ -31,6 +33,7 @@ class FiniteCheck:
     def __init__(self) -> None:
         self._checked: set[str] = set()
         self._saved: Description | None = None
+        self._sharded: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
         self.tolerated: dict[str, int] = {}
 
     def resume(self, saved: Description) -> None:
@@ -56,12 +59,18 @@ class FiniteCheck:
         self._checked.update(found)
         return rules.first_suspect(found, self.tolerated, buffers)
 
+    def _parameters(self, path: str, module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the parameters that this rank owns. After an evaluation, FSDP2 may leave gathered copies in place."""
+        for key, parameter in module.named_parameters():
+            name = f"{path}.{key}"
+            if is_dtensor(parameter):
+                self._sharded[name] = parameter
+            yield name, self._sharded.get(name, parameter)
+
     def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
         """Return the level of each tensor, and the names of the buffers that are not statistics of a normalization."""
         modules = _modules(items)
-        named: list[tuple[str, torch.Tensor]] = [
-            entry for path, module in modules.items() for entry in module.named_parameters(path)
-        ]
+        named = [entry for path, module in modules.items() for entry in self._parameters(path, module)]
         for name, item in items.values.items():
             named += _optimizer_tensors(name, items.stand_in(item))
         buffers: set[str] = set()
