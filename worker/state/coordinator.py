@@ -1,4 +1,4 @@
-"""Takes snapshots and checkpoints at step boundaries, and selects the state to resume from."""
+"""Takes snapshots and checkpoints at step boundaries, and continues from a saved state."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import msgspec
 
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.events import StepRanges
 from reknit.run.grace import accumulation_timeout, pending_checkpoint_timeout
 from reknit.runtime import _torch_compat, log
 from reknit.runtime.errors import CheckpointError, UsageError
@@ -27,6 +28,7 @@ from reknit.worker.process.step_counter import StepCounter
 
 from . import schedule
 from .accumulation_wait import AccumulationWait
+from .agent_inbox import AgentInbox
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
 from .checksums import checksums
@@ -46,12 +48,12 @@ from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .optimizer_steps import OptimizerSteps
 from .options import Options
-from .restore_order import restore_order
-from .saved import SavedState, Source
+from .saved import SavedState
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
-from .snapshots.parts import Copy, Part, StepDigests, choose, complete_snapshots
+from .snapshots.parts import Copy, Part, StepDigests
 from .snapshots.replicated import ReplicatedSnapshots
+from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
 from .trainings import RankState, Trainings, copy_to_host, fits_in_memory
 from .unsaved_parameters import describe_unsaved
 from .verification.checkpoint_record import CheckpointRecord, read_trace
@@ -78,7 +80,7 @@ def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
 
 
 class Coordinator:
-    """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and selects one to resume from.
+    """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and resumes from them.
 
     It is used only under ``reknit run``. Its public methods are collective, except for :meth:`set_looping`,
     :meth:`report_difference`, :meth:`note_change` and :meth:`note_data_order_checked`.
@@ -104,10 +106,7 @@ class Coordinator:
         self._milestones.reached = attached.reached_step
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         self._intervals = schedule.Intervals(checkpoints=checkpoints)
-        self._requested_step = 0
-        self.skipped_steps = attached.history.skipped_steps
-        self.allows_dataset_change = attached.allow_dataset_change
-        self._generation, self._snapshot_count = attached.generation, 0
+        self._snapshot_count = 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(
@@ -120,7 +119,14 @@ class Coordinator:
             size=self.group.size,
             find_checkpoint=self._checkpoints.latest_step_up_to,
         )
-        self._announced_checkpoint = attached.latest_checkpoint
+        self._search = StateSearch(
+            self.group,
+            self._context,
+            self._memory,
+            self._checkpoints,
+            self.trainings,
+            announced=attached.latest_checkpoint,
+        )
         agent_channel.exit_handlers.append(self._before_exit)
         self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
         self._step = self._snapshot_step = self._checkpoint_step = self._next_coordination = 0
@@ -128,7 +134,6 @@ class Coordinator:
         self._timer = schedule.StepTimer(self._step, time.monotonic())
         self._queue = DeviceQueue(self._publish_completed)
         self._has_accelerator = False  # Whether any rank has one.
-        self._snapshot_seconds = 0.0
         self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
         self.optimizer_steps = OptimizerSteps()
@@ -146,13 +151,10 @@ class Coordinator:
             confirm_reads=lambda: check_process_groups(self._queue.device),
             before_rollback=self._prepare_rollback,
         )
-        self.sigterm = DeferredSigterm(self._is_terminating)
-        self._terminating = False
-        self._server_changes: collections.deque[agent_channel.ServerChanged] = collections.deque()
+        self._inbox = AgentInbox(agent, self._checkpoints)
+        self.sigterm = DeferredSigterm(self._inbox.poll_terminating)
         self._announced = agent_channel.Looping(looping=False)
-        self._stop: agent_channel.StopRequested | None = None
         self._stopped = False
-        self._saver: agent_channel.SaverStatus | None = None
         self.bucket_orders = BucketOrders(items, self.group.report)
         self._hooks = hooks
         self._attached = attached
@@ -196,7 +198,6 @@ class Coordinator:
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
         self._snapshot_durations.clear()
         self._accumulation_wait = AccumulationWait()
-        self._snapshot_seconds = 0.0
         self._memory.replication_seconds = 0.0
         self._next_coordination = 0
         self._timer = schedule.StepTimer(self._step, time.monotonic())
@@ -218,7 +219,7 @@ class Coordinator:
             check_process_groups(self._queue.device)
             return state
 
-        if not (self._stopped or self._terminating or self.trainings.is_skipped or sys.is_finalizing()):
+        if not (self._stopped or self._inbox.is_terminating or self.trainings.is_skipped or sys.is_finalizing()):
             self.trainings.hold(copy)
             if on_all_ranks:
                 self.guard.judge(self._step + 1)
@@ -244,50 +245,42 @@ class Coordinator:
                 hint=f"check that {self._context.checkpoint_dir} is available and has free space",
             )
 
-    def _skip_training(self, later: Part) -> SavedState:
-        saved = self.trainings.skip(later, self._read)
-        self._losses.restore(saved.losses)
-        self._step = saved.step
-        recorder.step = saved.step
-        return saved
-
     def _find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
-        if (saved := self._find_snapshot()) is not None:
-            return saved
-        found = self._checkpoints.open_latest(self._read)
-        if found is None and self._announced_checkpoint is not None:
-            # The mount point of a file system that is not mounted looks like an empty directory.
-            raise CheckpointError(
-                f"this run has saved step {self._announced_checkpoint[1]}, but {self._context.checkpoint_dir} does not "
-                "contain any of its checkpoints",
-                hint="check that the directory is mounted on all nodes, or add --resume never to start at step 0",
-            )
-        if found is not None and found[1].header.training > self.trainings.number:
-            return self._skip_training(found[1].header)
-        if found is None or found[1].header.training < self.trainings.number:
-            self._check.start(None, {})
-            if self._memory.copies:
-                self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
-            if self.trainings.number == 1 and (path := self._context.init_from):
-                self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
-            self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
-            self._start_at(self._step)
-            self.restored()
+        found = self._search.find(
+            self._items, fixed_interval=bool(self._intervals.snapshot_steps), is_rollback=self.guard.replay is not None
+        )
+        if found is None:
+            self._start_from_beginning()
             return None
-        manifest, saved = found
-        self._resume(saved)
-        self._check.start(saved, read_trace(self._context, manifest.directory, self.group.rank))
-        self.group.report(f"resuming after step {saved.step} from checkpoint {manifest.directory}")
-        return saved
+        match found:
+            case FromFinishedTraining(saved):
+                self._losses.restore(saved.losses)
+                self._step = saved.step
+                recorder.step = saved.step
+            case FromSnapshot(saved, copies):
+                self._resume_from_snapshot(saved, copies)
+            case FromCheckpoint(saved, directory):
+                self._resume(saved)
+                self._check.start(saved, read_trace(self._context, directory, self.group.rank))
+                self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
+        return found.saved
+
+    def _start_from_beginning(self) -> None:
+        self._check.start(None, {})
+        if self._memory.copies:
+            self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
+        if self.trainings.number == 1 and (path := self._context.init_from):
+            self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
+        self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+        self._start_at(self._step)
+        self.restored()
 
     def has_saved_state(self) -> bool:
         """Return whether the next training has a snapshot or a checkpoint, without reading or verifying it."""
         if self._has_started:
             return self.trainings.is_skipped
-        if complete_snapshots(self._memory.copies) or self._context.resume_run:
-            return True
-        return self._checkpoints.latest_position() is not None or self._is_saved(1)
+        return self._search.has_candidates()
 
     def restored(self) -> None:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
@@ -325,6 +318,16 @@ class Coordinator:
     def step(self) -> int:
         """The number of steps that the host has launched, including those before the latest restart."""
         return self._step
+
+    @property
+    def skipped_steps(self) -> StepRanges:
+        """The steps that ``state.loop()`` skips. They are equal on all ranks."""
+        return self._attached.history.skipped_steps
+
+    @property
+    def allows_dataset_change(self) -> bool:
+        """Whether the run was started with ``--allow-dataset-change``."""
+        return self._attached.allow_dataset_change
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
         """Save before an epoch's first batch if a save is waiting, since an accumulation may end with the epoch."""
@@ -460,61 +463,8 @@ class Coordinator:
         if exit_code == 0:
             self._losses.flush()
 
-    def _find_snapshot(self) -> SavedState | None:
-        """Read the first intact snapshot that takes precedence over the checkpoints."""
-        if not (complete := complete_snapshots(self._memory.copies)):
-            return None
-        preferred = choose(
-            complete,
-            self.group.size,
-            fixed_interval=bool(self._intervals.snapshot_steps),
-            is_rollback=self.guard.replay is not None,
-        )
-        headers = [copies[0].part for copies in complete.values()]
-        for part in restore_order(headers, self._checkpoints.latest_position(), preferred=preferred):
-            if part.training > self.trainings.number:
-                try:
-                    return self._skip_training(part)
-                except CheckpointError as error:  # The ranks may have failed before they could commit it.
-                    self.group.report(f"warning: skipped the snapshot of step {part.step}: {error}")
-            if part.training != self.trainings.number:
-                continue
-            if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
-                continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
-            if (saved := self._from_memory(complete[part.snapshot])) is not None:
-                return saved
-        return None
-
-    def _is_saved(self, step: int) -> bool:
-        """Return whether the checkpoint directory or the event log has a checkpoint with at least this step."""
-        listed, _ = self._checkpoints.latest_step_and_age()
-        _, announced = self._announced_checkpoint or (0, 0)
-        return self.group.maximum([max(listed, announced)])[0] >= step
-
-    def _read(self, source: Source) -> SavedState:
-        try:
-            saved = SavedState(source, self.group.rank, self.group.size)
-            if saved.header.training == self.trainings.number:
-                saved.fetch(lambda: dict(self._items.sharded_tensors()))
-        except CheckpointError:
-            source.close()
-            raise
-        _log.debug("state read", step=saved.step, rank=self.group.rank, bytes=saved.bytes_read)
-        return saved
-
-    def _from_memory(self, copies: list[Copy]) -> SavedState | None:
-        """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy of what it needs."""
-        part, saved, problem = copies[0].part, None, ""
-        try:
-            saved = self._read(self._memory.source(part.snapshot))
-        except CheckpointError as error:
-            problem = str(error)
-        if problem := next(filter(None, self.group.all_gather(problem, str)), ""):
-            self.group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
-            if saved is not None:
-                saved.close()
-            return None
-        assert saved is not None
+    def _resume_from_snapshot(self, saved: SavedState, copies: list[Copy]) -> None:
+        part = copies[0].part
         self._memory.latest = part.snapshot
         self._step_counter.store_snapshot(saved.step)
         self._resume(saved)
@@ -526,7 +476,6 @@ class Coordinator:
         repeated = format_count(self._milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
         self._check.start(saved, {} if saved.resized else copies[self.group.rank].digests)
-        return saved
 
     def _resume(self, saved: SavedState) -> None:
         saved.check_world_size()
@@ -550,6 +499,11 @@ class Coordinator:
     @property
     def _completed_step(self) -> int:
         return self._step - len(self._queue)
+
+    @property
+    def _snapshot_seconds(self) -> float:
+        # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
+        return min(self._snapshot_durations, default=0.0)
 
     def _publish_completed(self, step: int) -> None:
         self._step_counter.store(step)
@@ -593,40 +547,14 @@ class Coordinator:
             with suppress(OSError):
                 agent_channel.send(self._agent, message)
 
-    def _is_terminating(self) -> bool:
-        """Return whether the agent has announced a stop signal that must not be deferred. A signal handler calls it."""
-        try:
-            self._receive_messages()
-        except (EOFError, OSError):
-            return True
-        return self._terminating
-
-    def _receive_messages(self) -> None:
-        with suppress(BlockingIOError):
-            while True:
-                message, _ = agent_channel.receive(self._agent, wait=False)
-                if isinstance(message, agent_channel.StopRequested):
-                    self._stop = message
-                elif isinstance(message, agent_channel.SaverChanged):
-                    self._saver = message.status
-                elif isinstance(message, agent_channel.SaveRequested):
-                    self._requested_step = message.step
-                elif isinstance(message, agent_channel.Terminating):
-                    self._terminating = True
-                elif isinstance(message, agent_channel.ServerChanged):
-                    self._server_changes.append(message)
-                elif isinstance(message, agent_channel.EventLogReplaced):
-                    self._checkpoints.event_log = message.event_log
-
     def _measure(self, *, postpone: bool, has_unreduced_gradients: bool = False) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         self._checkpoints.continue_training()
         self._queue.use(self._items.accelerator())
         # A stop would have to wait for all queued steps. One of them remains, so that the device stays busy.
         self._queue.wait(remaining=1)
-        self._receive_messages()
-        while self._server_changes:
-            change = self._server_changes.popleft()
+        self._inbox.poll()
+        for change in self._inbox.take_server_changes():
             if self._servers is not None:
                 self._servers.pool.on_event(change.event)
         self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
@@ -636,7 +564,7 @@ class Coordinator:
             step=self._step,
             negated_step=-self._step,
             postpone=postpone or has_unreduced_gradients,
-            stop_requested=self._stop is not None,
+            stop_requested=self._inbox.stop is not None,
             writing=self._checkpoints.is_writing(),
             step_seconds=self._timer.measure(now, completed=self._completed_step),
             snapshot_seconds=self._snapshot_seconds + self._memory.replication_seconds,
@@ -644,7 +572,7 @@ class Coordinator:
             since_snapshot=now - self._snapshot_at,
             since_checkpoint=now - self._checkpoint_at,
             servers_changed=self._servers is not None and self._servers.is_outdated,
-            requested_step=self._requested_step,
+            requested_step=self._inbox.requested_step,
             signaled=self.sigterm.is_pending,
             mismatch=self._check.has_mismatch(),
             keeps_snapshot=self._check.is_testing or self.guard.is_replaying(self._step),
@@ -652,8 +580,8 @@ class Coordinator:
             loss_priority=self._losses.priority,
             evaluated=self.keep_best.is_pending,
             not_evaluated=not self.keep_best.is_pending,
-            saver_running=self._saver == "running",
-            saver_succeeded=self._saver == "succeeded",
+            saver_running=self._inbox.saver == "running",
+            saver_succeeded=self._inbox.saver == "succeeded",
             has_accelerator=self._queue.device is not None,
             accumulating=accumulating,
             update_step=self.optimizer_steps.update_step,
@@ -678,9 +606,9 @@ class Coordinator:
         )
 
     def _stop_timeout(self, now: float) -> float:
-        if self._stop is None:
+        if (stop := self._inbox.stop) is None:
             return accumulation_timeout(self._context.grace, None)
-        return accumulation_timeout(self._stop.deadline - now, self._stop.checkpoint_seconds)
+        return accumulation_timeout(stop.deadline - now, stop.checkpoint_seconds)
 
     def _plan(self, measured: schedule.Measurements) -> schedule.Plan:
         return schedule.plan(
@@ -789,7 +717,7 @@ class Coordinator:
         captured, position = read()
         self._snapshot_count += 1
         header = Part(
-            snapshot=(self._generation, self._snapshot_count),
+            snapshot=(self._attached.generation, self._snapshot_count),
             previous=self._memory.latest,
             step=self._step,
             rank=self.group.rank,
@@ -811,7 +739,7 @@ class Coordinator:
         contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
         check_process_groups(self._queue.device)
-        leaving = self._stop is not None and self._stop.leaving
+        leaving = self._inbox.stop is not None and self._inbox.stop.leaving
         if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)
         if self._intervals.in_memory:
@@ -824,8 +752,6 @@ class Coordinator:
             self.guard.good_step = self._step
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
         self._snapshot_durations.append(self._snapshot_at - start_time - self._memory.allocation_seconds)
-        # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
-        self._snapshot_seconds = min(self._snapshot_durations)
         _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)
@@ -839,9 +765,9 @@ class Coordinator:
         if not (measured.stop_requested and self._checkpoints.has_pending):
             return
         timeout = None
-        if self._stop is not None:
-            remaining = self._stop.deadline - time.monotonic()
-            timeout = pending_checkpoint_timeout(remaining, self._stop.checkpoint_seconds, measured.since_checkpoint)
+        if (stop := self._inbox.stop) is not None:
+            remaining = stop.deadline - time.monotonic()
+            timeout = pending_checkpoint_timeout(remaining, stop.checkpoint_seconds, measured.since_checkpoint)
         shortest = -self.group.maximum([-math.inf if timeout is None else -timeout])[0]
         with self._step_counter.saving():
             if math.isfinite(shortest) and not self._checkpoints.is_written_within(shortest):
