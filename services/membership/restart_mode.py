@@ -314,7 +314,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     attempt = log_state.attempts.latest
     if attempt is not None and attempt.running:
         return _supervise(state, attempt, now)
-    if (end := _failed_end(log_state)) is not None:
+    if (end := _failed_end(log_state, state.local, now)) is not None:
         is_undecided = end.numerical_fault is not None and rollbacks.awaits_health_checks(log_state, state.local, now)
         return None if is_undecided or missing_nodes.delays_final_save(log_state, state.local, now) else end
     if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
@@ -325,7 +325,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     return _stop_unsupervised_ranks(state, now) or _wait_or_start(state, now)
 
 
-def _failed_end(log_state: LogState) -> JobFinished | None:
+def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
     """Return the event that ends the run once its snapshot is saved, or ``None`` if the run has not given up."""
     attempts = log_state.attempts
     if attempts.timed_out is not None:
@@ -335,7 +335,7 @@ def _failed_end(log_state: LogState) -> JobFinished | None:
         if failure.unattributed:
             return JobFinished(run=log_state.run, outcome="failed", reason=reason, unattributed=True)
         return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
-    return rollbacks.failed_end(log_state)
+    return rollbacks.failed_end(log_state, local, now)
 
 
 def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:

@@ -49,13 +49,14 @@ def cancel_replay(attempts: Attempts) -> Attempts:
     return dataclasses.replace(attempts, rollbacks=Rollbacks(checks))
 
 
-def failed_end(log_state: LogState) -> JobFinished | None:
-    """Return the event that ends the run, unless a health check has removed a node that may have caused the fault."""
+def failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
+    """Return the event that ends the run, unless a node that may have caused the fault is unhealthy or lost."""
     attempt = log_state.attempts.latest
     if attempt is None or attempt.fault_report is None:
         return None
     report = attempt.fault_report
-    is_unexplained = report.is_recurring_non_finite and not attempt.has_unhealthy_node
+    has_lost_node = log_state.stop is None and not attempt.nodes <= live_nodes(log_state, local, now)
+    is_unexplained = report.is_recurring_non_finite and not attempt.has_unhealthy_node and not has_lost_node
     is_looping = log_state.attempts.rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
     if not is_unexplained and not is_looping:
         return None

@@ -51,6 +51,14 @@ class StoredFile(Part, frozen=True):
     worker: str = ""  # The worker that wrote the file.
 
 
+class BestCheckpoint(msgspec.Struct, frozen=True):
+    """The checkpoint of a lineage that has the best value of a metric."""
+
+    goal: str  # The value of `--keep-best`.
+    checkpoint: str
+    value: float
+
+
 class Manifest(Part, frozen=True):
     """The metadata of a committed checkpoint, as stored in its `manifest.json`.
 
@@ -87,6 +95,9 @@ class Manifest(Part, frozen=True):
     requires: tuple[str, ...] = ()
     """The directories of the earlier trainings' final checkpoints, which a resume from this checkpoint also reads."""
     earlier_runs: tuple[str, ...] = ()  # The runs that `run` was resumed from, even if their checkpoints are deleted.
+    regular_ancestor: str | None = None  # The ID of the latest earlier checkpoint that counts toward `--keep`.
+    best_ancestor: BestCheckpoint | None = None  # The best earlier checkpoint of the lineage.
+    ends_training: bool = False  # Restart mode: whether this is the final state of a training.
     term: int | None = None  # The term in which the checkpoint was committed, or None if the run had none.
     format: int = FORMAT  # Version of the checkpoint format.
 
@@ -94,6 +105,11 @@ class Manifest(Part, frozen=True):
     def directory(self) -> str:
         """Name of the checkpoint's directory."""
         return directory_name(self.step, self.checkpoint)
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the checkpoint counts toward `--keep`."""
+        return self.finite and not self.after_failure
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -136,6 +152,9 @@ def draft_manifest(
     after_failure: bool = False,
     requires: Iterable[str] = (),
     earlier_runs: Iterable[str] = (),
+    regular_ancestor: str | None = None,
+    best_ancestor: BestCheckpoint | None = None,
+    ends_training: bool = False,
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
@@ -167,6 +186,9 @@ def draft_manifest(
         parts=parts,
         after_failure=after_failure,
         requires=tuple(requires),
+        regular_ancestor=regular_ancestor,
+        best_ancestor=best_ancestor,
+        ends_training=ends_training,
         earlier_runs=tuple(sorted(earlier_runs)),
     )
 

@@ -2,10 +2,9 @@
 
 The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
 `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
-latest of all, or links an earlier run's recent checkpoints to the lineage. The same holds for a checkpoint that a
-failing job wrote from its last snapshot. The final checkpoint of an earlier training of the script is kept for as long
-as a remaining checkpoint requires it. The policy also keeps one checkpoint from before each recorded loss spike, and
-the first checkpoint of each interval of `--keep-every`.
+latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot. The final checkpoint of
+an earlier training of the script is kept for as long as a remaining checkpoint requires it. The policy also keeps one
+checkpoint from before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
 
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
 therefore never deletes what an unrelated run saved.
@@ -22,7 +21,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from .lineage import ancestry, group_lineages
-from .manifest import Listed, Manifest
+from .manifest import BestCheckpoint, Listed, Manifest
 from .storage import StoragePath
 
 SNAPSHOT_SHARE = 0.015
@@ -89,9 +88,30 @@ def best(goal: str, manifests: Iterable[Manifest]) -> str:
 
     In case of a tie, the earliest checkpoint is selected.
     """
-    metric, sign = metric_of(goal), -1 if goal.startswith("max:") else 1
-    known = [(sign * m.measured[metric], m.number, m.checkpoint) for m in manifests if metric in m.measured]
+    metric = metric_of(goal)
+    known = [(_cost(goal, m.measured[metric]), m.number, m.checkpoint) for m in manifests if metric in m.measured]
     return min(known)[2] if known else ""
+
+
+def _cost(goal: str, value: float) -> float:
+    return -value if goal.startswith("max:") else value
+
+
+def latest_regular(manifest: Manifest) -> str | None:
+    """Return the ID of the latest regular checkpoint among a checkpoint and its ancestors."""
+    return manifest.checkpoint if manifest.is_regular else manifest.regular_ancestor
+
+
+def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
+    """Return the best among a checkpoint and its ancestors since `goal` was set. The earliest one wins a tie."""
+    known = _best_ancestors(goal, [manifest])
+    if manifest.finite and (value := manifest.measured.get(metric_of(goal))) is not None:
+        known.append(BestCheckpoint(goal, manifest.checkpoint, value))
+    return min(known, key=lambda one: _cost(goal, one.value), default=None)
+
+
+def _best_ancestors(goal: str, manifests: Iterable[Manifest]) -> list[BestCheckpoint]:
+    return [one.best_ancestor for one in manifests if one.best_ancestor is not None and one.best_ancestor.goal == goal]
 
 
 def find_deletable(
@@ -114,13 +134,14 @@ def find_deletable(
     related = [manifest for _, manifest in own if manifest.run in runs]
     lineage = _lineage_checkpoints(related, run)
     # A protected checkpoint of an earlier run must expire eventually, although no chain of parents leads to it.
-    lineage |= _before_spikes([manifest for manifest in related if manifest.checkpoint in lineage], related, keep)
+    linked = [manifest for manifest in related if manifest.checkpoint in lineage]
+    lineage |= _before_spikes(linked, related, keep)
+    lineage |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
+    other_branches = [manifest for _, manifest in own if manifest.run not in runs]
     own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
-    valid = [manifest.checkpoint for _, manifest in own if manifest.finite and not manifest.after_failure]
-    kept = {manifest.checkpoint for _, manifest in own[:1]} | set(valid[:keep])
-    if own and own[0][1].checkpoint in valid:
-        # A failed run's last checkpoint links to that run's earlier ones, which would otherwise never expire.
-        kept |= {manifest.checkpoint for _, manifest in own if manifest.run != run and manifest.parent in valid[:keep]}
+    regular = [manifest.checkpoint for _, manifest in own if manifest.is_regular]
+    kept = {manifest.checkpoint for _, manifest in own[:1]} | set(regular[:keep])
+    kept |= {manifest.best_ancestor.checkpoint for manifest in other_branches if manifest.best_ancestor is not None}
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
     kept |= _before_spikes([manifest for _, manifest in own[:1]], related, keep)
     kept |= _first_of_intervals(related, keep_every)
@@ -139,6 +160,15 @@ def latest_up_to(manifests: Iterable[Manifest], step: int) -> Manifest | None:
     return next((manifest for manifest in manifests if manifest.finite and manifest.step <= step), None)
 
 
+def find_kept_for_spikes(listed: Sequence[Listed]) -> set[str]:
+    """Return the IDs of the checkpoints that any lineage keeps for a loss spike that has occurred."""
+    manifests = [item.manifest for item in listed if item.manifest is not None and not item.problem]
+    kept: set[str] = set()
+    for lineage in group_lineages(manifests):
+        kept |= _before_spikes([lineage.latest], [one for one in manifests if one.run in lineage.runs], keep=1)
+    return kept
+
+
 def _before_spikes(protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int) -> set[str]:
     """Return the checkpoints that the manifests in `protectors` reserve for a rollback after a loss spike."""
     steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
@@ -153,7 +183,7 @@ def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]
         return set()
     first: dict[float, str] = {}
     for manifest in reversed(lineage):
-        if manifest.finite and not manifest.after_failure:
+        if manifest.is_regular:
             first.setdefault(manifest.created // seconds, manifest.checkpoint)
     return set(first.values())
 
@@ -217,11 +247,11 @@ def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
 
 
 def _lineage_checkpoints(manifests: Sequence[Manifest], run: str) -> set[str]:
-    parents = {manifest.checkpoint: manifest.parent for manifest in manifests}
+    unvisited = {manifest.checkpoint: manifest for manifest in manifests}
+    pending = [manifest.checkpoint for manifest in manifests if manifest.run == run]
     lineage: set[str] = set()
-    for manifest in manifests:
-        at = manifest.checkpoint if manifest.run == run else ""
-        while at in parents and at not in lineage:
-            lineage.add(at)
-            at = parents[at]
+    while pending:
+        if (found := unvisited.pop(pending.pop(), None)) is not None:
+            lineage.add(found.checkpoint)
+            pending.extend(filter(None, (found.parent, found.regular_ancestor)))
     return lineage

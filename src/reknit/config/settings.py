@@ -27,9 +27,9 @@ from reknit.events import Mode
 from .value_types import (
     ONE_NODE,
     Directory,
+    Duration,
     HostSource,
     HttpUrl,
-    Interval,
     JobName,
     KeyValues,
     Labels,
@@ -479,10 +479,10 @@ class CheckpointSettings:
         modes=BOTH,
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
-    keep_every: Interval = _setting(
+    keep_every: Duration = _setting(
         0.0,
-        "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for rollbacks. A number "
-        "without a unit means seconds. 0 keeps no such checkpoints.",
+        "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for rollbacks. The unit "
+        "is required. 0 keeps no such checkpoints.",
         modes=BOTH,
         metavar="DURATION",
     )
@@ -506,7 +506,7 @@ class CheckpointSettings:
     rollback_to: OptionalStep = _setting(
         None,
         "Resume the job's stopped, failed or completed run from the checkpoint of this step, and abandon all later "
-        "ones. If the command is repeated before the run completes, as in a requeue, it does not roll back again.",
+        "ones. A second rollback to the same step also needs --resume RUN, so a requeue does not roll back again.",
         modes=RESTART,
         metavar="STEP",
     )

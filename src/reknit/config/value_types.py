@@ -96,14 +96,9 @@ def _optional_step(value: Any) -> Any:
 
 def _duration(value: Any) -> float:
     text = str(value).strip()
-    if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text == "0" else text):
+    if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text in ("0", "0.0") else text):
         return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
     raise ValueError(value)
-
-
-def _duration_or_seconds(value: Any) -> float:
-    text = str(value).strip()
-    return _duration(f"{text}s" if text[-1:].isdigit() else text)
 
 
 def _metric_goal(value: Any) -> str:
@@ -171,7 +166,6 @@ Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
-Interval = Annotated[float, Meta(description="a number of seconds, or a duration such as 6h"), _duration_or_seconds]
 
 JobName = Annotated[str, _name(MAX_NAME)]
 NodeName = Annotated[str, _name(MAX_NODE)]

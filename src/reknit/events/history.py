@@ -86,6 +86,7 @@ class History(Part, frozen=True):
     rollback: RollbackPoint | None = None  # The latest rollback of this run.
     pending: tuple[HistoryRequest, ...] = ()  # The requests that the ranks have neither applied nor refused.
     may_be_stale: bool = False  # The event log was lost, so the checkpoint directory may record later changes.
+    rollback_steps: tuple[int, ...] = ()  # The steps to which any run of the lineage has rolled back.
 
     def abandons(self, generation: int) -> bool:
         """Return whether a rollback has abandoned the snapshots of one of this run's attempts."""

@@ -15,6 +15,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
 from reknit.run import history
 from reknit.run.resume import RunRecord
+from reknit.runtime.errors import UsageError
 
 
 def create_request(
@@ -27,7 +28,7 @@ def create_request(
     return HistoryRequest(id=secrets.token_hex(8), rollback_to=rollback_to, skip_steps=steps, resume=resume)
 
 
-def select_run(spec: JobSubmitted, last: RunRecord | None, saved: Collection[str]) -> JobSubmitted:
+def select_run(spec: JobSubmitted, job: str, last: RunRecord | None, saved: Collection[str]) -> JobSubmitted:
     """Select the run that `--rollback-to` refers to, given the previous run and the runs that have checkpoints.
 
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits that run's request.
@@ -41,6 +42,10 @@ def select_run(spec: JobSubmitted, last: RunRecord | None, saved: Collection[str
         named_run = ""  # The previous run has already continued it.
     if request.rollback_to is None:
         return spec
+    if named_run and last is not None:
+        changes = _read_changes(spec, job, (last.first_run, *last.runs))
+        if history.without_repeated_rollback(request, changes) != request:
+            named_run = ""  # The named run lacks the progress since the rollback.
     previous = "" if last is None else next((run for run in last.runs if run in saved), "")
     return replace(spec, resume=True, resume_run=named_run or previous)
 
@@ -52,23 +57,33 @@ def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice:
         UsageError: If the ranks would have to refuse the request.
     """
     request = spec.history_request
-    known = History(pending=() if request is None else (request,))
     if not spec.resume or spec.mode == "ring":
-        return replace(spec, history=known), notice
-    changes = call_with_retries(lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir)
-    known = history.with_records(known, spec.run, history.of_lineage(changes, (spec.first_run, spec.resume_run)))
-    if request is not None and known.pending:
+        return replace(spec, history=History(pending=() if request is None else (request,))), notice
+    changes = _read_changes(spec, job, (spec.first_run, spec.resume_run))
+    remaining = None if request is None else history.without_repeated_rollback(request, changes)
+    known = history.with_records(History(pending=() if remaining is None else (remaining,)), spec.run, changes)
+    repetition = None
+    if request is not None and remaining != request:
+        repetition = (
+            f"an earlier run has already applied --rollback-to {request.rollback_to} (to roll back again, pass "
+            f"--resume {spec.resume_run})"
+        )
+        notice += f"; {repetition}"
+    for request in known.pending:
         usable = candidates(listed, after=spec.resume_run)
         if request.rollback_to is not None:
             target = rollback_target(usable, request.rollback_to)
             notice = f"rolling back run {spec.resume_run} to step {target.step}, checkpoint {target.checkpoint}"
         latest_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
-        history.skipped_after(request, known.skipped_steps, latest_step)
-    elif request is not None and request.rollback_to is not None:
-        notice += (
-            f"; an earlier run of this command has already applied {history.format_flags(request)} (to roll back "
-            f"again, pass --resume {spec.resume_run})"
-        )
+        try:
+            history.skipped_after(request, known.skipped_steps, latest_step)
+        except UsageError as error:
+            raise UsageError(str(error), hint=repetition or error.hint) from None
     if known.skipped_steps:
         notice += f"; recorded steps to skip: {known.skipped_steps}"
     return replace(spec, history=known), notice
+
+
+def _read_changes(spec: JobSubmitted, job: str, runs: Collection[str]) -> list[history.RecordedChange]:
+    changes = call_with_retries(lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir)
+    return history.of_lineage(changes, runs)

@@ -255,9 +255,11 @@ def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable
 
 @contextlib.asynccontextmanager
 async def open_active_job(
-    settings: Settings, *, must_live: bool = True
+    settings: Settings, *, must_live: bool = True, advise: Callable[[Status], str] | None = None
 ) -> AsyncIterator[tuple[JobReader, Status, Liveness]]:
     """Connect to an unfinished job in order to publish a request to it.
+
+    `advise` returns the next step for a job that is not running, in place of the default hint.
 
     Yields:
         The reader, the job's status, and whether any of the job's nodes is running.
@@ -270,17 +272,19 @@ async def open_active_job(
         found, liveness = await build_status(reader)
         if found.spec is None:
             raise UsageError(f"job {reader.job!r} was never submitted")
+        hint = None if advise is None else advise(found)
         if found.finished is not None:
             raise UsageError(
                 f"job {reader.job!r} has already finished: {found.finished.outcome}",
-                hint=f"run it again with `reknit run --job {reader.job} …`",
+                hint=hint or f"run it again with `reknit run --job {reader.job} …`",
             )
         if must_live and liveness.state == "unknown":
             raise unknown_state_error(reader.job, liveness)
         if must_live and liveness.state == "absent":
             raise UsageError(
                 f"job {reader.job!r} was interrupted and is not running",
-                hint=f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
+                hint=hint
+                or f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
                 f"{reader.job}`",
             )
         yield reader, found, liveness

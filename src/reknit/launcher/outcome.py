@@ -18,6 +18,7 @@ from reknit.checkpoint.manifest import run_of
 from reknit.events import (
     AgentLeft,
     Event,
+    HistoryRequest,
     JobFinished,
     JobSubmitted,
     StepRanges,
@@ -29,7 +30,7 @@ from reknit.events import (
 from reknit.leases.progress import progress_of, summary_lines
 from reknit.ledger.report import Proof
 from reknit.report.summary import summarize
-from reknit.report.text import describe_goodput
+from reknit.report.text import describe_goodput, upper_bound_caveat
 from reknit.report.timeline import Timeline
 from reknit.run import lifecycle
 from reknit.runtime.errors import ReknitError
@@ -352,12 +353,20 @@ def loss_spike_advice(status: Status, command: Callable[[Mapping[str, str]], str
 
 
 def rollback_flags(status: Status, step: int) -> dict[str, str]:
-    """Return the flags that roll an ended run back, and that cannot be mistaken for a requeue of its own command."""
+    """Return the flags that roll an ended run back, even if its lineage has returned to that step before."""
     flags = {"--rollback-to": str(step)}
-    request = None if status.spec is None else status.spec.history_request
-    if request is not None and request.rollback_to == step and status.saving.checkpoint:
-        flags["--resume"] = run_of(status.saving.checkpoint)
+    if status.spec is not None and step in status.history.rollback_steps:
+        flags["--resume"] = run_of(status.saving.checkpoint) or status.spec.resume_run
     return flags
+
+
+def advise_resubmission(status: Status, request: HistoryRequest) -> str:
+    """Return how to apply the options of `reknit restart` to a job that is no longer running."""
+    flags = {} if request.rollback_to is None else rollback_flags(status, request.rollback_to)
+    if request.skip_steps is not None:
+        flags["--skip-steps"] = str(request.skip_steps)
+    options = " ".join(f"{flag} {value}" for flag, value in flags.items())
+    return f"repeat its `reknit run --job {status.job} …` command with {options}"
 
 
 def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:
@@ -368,7 +377,7 @@ def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:
     if not report["goodput"]:
         return []
     runs = f" in {len(report['runs'])} runs" if len(report["runs"]) > 1 else ""
-    total = f"{format_duration(report['wall_seconds'])}{runs}"
+    total = f"{format_duration(report['wall_seconds'])}{runs}{upper_bound_caveat(report)}"
     return [(f"  goodput: {describe_goodput(report)} of {total} (`reknit report --job {status.job}`)", "")]
 
 

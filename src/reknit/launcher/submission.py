@@ -354,7 +354,7 @@ def choose_starting_point(
     """
     stored = call_with_retries(lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir)
     saved = {run_of_listed(one) for one in stored if one.is_visible}
-    spec = history_options.select_run(spec, last, saved)
+    spec = history_options.select_run(spec, job, last, saved)
     spec, notice = _choose_lineage(spec, job, stored, last, automatic=automatic)
     return history_options.with_history(spec, job, stored, notice)
 

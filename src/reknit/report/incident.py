@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
@@ -67,6 +68,8 @@ class Incident:
     recovered_at: float | None = None  # Set by the last event of the recovery.
     verdict: str | None = None  # The result of comparing the repeated steps with the original ones.
     compared_steps: int = 0
+    reached_step: int | None = None  # Restart mode: the number of steps that are complete when the incident ends.
+    abandoned_steps: range | None = None  # The steps that an operator's rollback has abandoned, counted from 0.
 
     def enter(self, phase: Phase, at: float, *, has_nodes: bool = True) -> Incident:
         """Return the incident with a further phase, unless it is in that phase already."""
@@ -99,9 +102,35 @@ class Incident:
 
 def divide(incidents: Sequence[Incident], until: float, step_seconds: float | None = None) -> Iterator[list[Span]]:
     """Yield the phases of each of a job's incidents up to a time. An incident ends when the next one starts."""
+    for incident, (start, limit) in zip(incidents, _periods(incidents, until), strict=True):
+        yield incident.spans(start, limit, step_seconds)
+
+
+def abandoned_seconds(incidents: Sequence[Incident], until: float, step_seconds: float | None = None) -> float:
+    """Return the training time that rollbacks have abandoned, assuming a constant speed between two incidents."""
+    seconds = 0.0
+    kept_step = math.inf
+    last_step = 0
+    periods = zip(itertools.pairwise(incidents), _periods(incidents, until), strict=False)
+    for (incident, following), (start, limit) in reversed(list(periods)):
+        # If no rank has reported its last step, the training time ends at the state that the next attempt has found.
+        found_step = following.reached_step
+        if following.abandoned_steps is not None:
+            kept_step = min(kept_step, following.abandoned_steps.start)
+            found_step = following.abandoned_steps.stop
+        last_step = next(step for step in (following.last_step, found_step, last_step) if step is not None)
+        if incident.reached_step is None or last_step <= max(kept_step, incident.reached_step):
+            continue
+        lost = sum(span.seconds for span in incident.spans(start, limit, step_seconds)) + following.saving_before
+        share = min(1.0, (last_step - kept_step) / (last_step - incident.reached_step))
+        seconds += share * max(0.0, limit - start - lost)
+    return seconds
+
+
+def _periods(incidents: Sequence[Incident], until: float) -> Iterator[tuple[float, float]]:
+    """Return the start of each incident together with the start of the next one."""
     starts = [incident.start for incident in incidents[:1]]
     for previous, incident in itertools.pairwise(incidents):
         has_trained = previous.first_step_at is not None or previous.recovered_at is not None
         starts.append(max(starts[-1], incident.start if has_trained else incident.noticed))
-    for incident, start, limit in zip(incidents, starts, [*starts[1:], until], strict=False):
-        yield incident.spans(min(start, until), min(limit, until), step_seconds)
+    return itertools.pairwise(min(start, until) for start in (*starts, until))

@@ -157,9 +157,10 @@ def _history_changed(timeline: Timeline, attempt: Attempt, event: HistoryChanged
     if (step := event.request.rollback_to) is None:
         return timeline
     cause = f"an operator rolled back from step {event.previous_step} to step {step}"
+    abandoned = range(step, event.previous_step)
     if attempt.disrupted or timeline.incident.kind in {"planned restart", "preemption"}:
-        return timeline.amend(_recovery(attempt), kind="rollback", cause=cause, node="")
-    timeline = timeline.begin("rollback", at, at, cause=cause)
+        return timeline.amend(_recovery(attempt), kind="rollback", cause=cause, node="", abandoned_steps=abandoned)
+    timeline = timeline.begin("rollback", at, at, cause=cause, abandoned_steps=abandoned)
     return timeline.with_incident(timeline.incident.enter("restoring", at))
 
 
@@ -174,6 +175,7 @@ def _milestone(timeline: Timeline, attempt: Attempt, event: MilestoneReached, at
             incident = dataclasses.replace(
                 incident.enter("setup", at),
                 repeated_steps=event.repeated_steps if is_known else None,
+                reached_step=event.step + event.repeated_steps,
                 verdict="not compared" if event.step and event.repeated_steps else None,
             )
         case "first_step":

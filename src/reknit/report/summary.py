@@ -12,7 +12,7 @@ from reknit.events import WorkerHeartbeat
 from reknit.status.status import Status
 
 from .advice import advise
-from .incident import FAILURES, Incident, Phase, Span, divide
+from .incident import FAILURES, Incident, Phase, Span, abandoned_seconds, divide
 from .timeline import Timeline
 
 LABELS: Mapping[str, str] = {
@@ -52,6 +52,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     for _, spans in divided:
         for span in spans:
             seconds[span.phase] += span.seconds
+    seconds["repeated_steps"] += abandoned_seconds(timeline.incidents, until, step_seconds)
     between_incidents = max(0.0, wall - sum(seconds.values()))
     saving = min(between_incidents, _saving_between_incidents(timeline, heartbeat))
     seconds = {"training": between_incidents - saving, **seconds, "saving": seconds["saving"] + saving}

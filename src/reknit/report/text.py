@@ -24,4 +24,9 @@ def explain_goodput(report: dict[str, Any]) -> str:
     if 0 < queued < report["wall_seconds"]:
         share = report["goodput"] * report["wall_seconds"] / (report["wall_seconds"] - queued)
         text += f", or {share:.1%} without the {format_duration(queued)} in which the job had no nodes"
-    return text + ("; no loop of reknit.State has reported its steps" if report["goodput_is_upper_bound"] else "")
+    return text + upper_bound_caveat(report)
+
+
+def upper_bound_caveat(report: dict[str, Any]) -> str:
+    """Return the clause to append to a goodput that is only an upper bound. It is empty for any other goodput."""
+    return "; no loop of reknit.State has reported its steps" if report["goodput_is_upper_bound"] else ""

@@ -66,7 +66,10 @@ def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list
 
 def _with_change(history: History, run: str, event: HistoryChanged) -> History:
     history = replace(_without(history, event.request), skipped_steps=event.skipped_steps)
-    if event.request.rollback_to is None or event.run != run:
+    if event.request.rollback_to is None:
+        return history
+    history = replace(history, rollback_steps=tuple(sorted({*history.rollback_steps, event.request.rollback_to})))
+    if event.run != run:
         return history
     return replace(history, rollback=RollbackPoint(generation=event.generation, step=event.request.rollback_to))
 
@@ -80,6 +83,19 @@ def has_same_options(first: HistoryRequest | None, second: HistoryRequest | None
     if first is None or second is None:
         return first is second
     return replace(first, id=second.id) == second
+
+
+def without_repeated_rollback(request: HistoryRequest, changes: Sequence[RecordedChange]) -> HistoryRequest | None:
+    """Return what remains to be applied of a `reknit run` command's request, given the changes of its lineage.
+
+    The options may have been left in a batch script, so only a new `--resume RUN` repeats a recorded rollback.
+    """
+    earlier = [change.event.request for change in changes if change.event.request.rollback_to == request.rollback_to]
+    is_explicit = request.resume not in {"auto", "latest", *(one.resume for one in earlier)}
+    if request.rollback_to is None or not earlier or is_explicit:
+        return request
+    has_new_skips = request.skip_steps not in (None, *(one.skip_steps for one in earlier))
+    return replace(request, rollback_to=None) if has_new_skips else None
 
 
 def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int) -> StepRanges:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import get_type_hints
 
 import msgspec
 import pytest
@@ -12,6 +13,9 @@ from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.lookup import find_listed
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from reknit.checkpoint.record_file import write_record
+from reknit.cli.commands.checkpoints import ls
+from reknit.config.settings import CheckpointSettings
+from reknit.config.value_types import InvalidValueError, convert
 from reknit.events import (
     History,
     HistoryChanged,
@@ -22,7 +26,7 @@ from reknit.events import (
     StepRanges,
 )
 from reknit.launcher.history_options import create_request
-from reknit.launcher.outcome import rollback_flags
+from reknit.launcher.outcome import advise_resubmission, rollback_flags
 from reknit.launcher.submission import choose_starting_point
 from reknit.run import history
 from reknit.run.memory import remember
@@ -38,7 +42,7 @@ REQUEST = HistoryRequest(id="first", rollback_to=20, skip_steps=SKIPPED, resume=
 CHANGED = HistoryChanged(run="b", generation=3, request=REQUEST, skipped_steps=SKIPPED, previous_step=40)
 
 
-def save(root: Path, run: str, step: int, generation: int = 1) -> None:
+def save(root: Path, run: str, step: int, generation: int = 1, **fields: object) -> None:
     """Commit a checkpoint of run `a`, or of run `b`, which has resumed it."""
     manifest = Manifest(
         checkpoint=f"{run}-g{generation}n{step}",
@@ -51,6 +55,7 @@ def save(root: Path, run: str, step: int, generation: int = 1) -> None:
         chunks=(StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash=""),),
         parent="b-deleted" if run == "b" else "",
         earlier_runs=("a",) if run == "b" else (),
+        **fields,
     )
     (root / "j" / manifest.directory).mkdir(parents=True)
     write_manifest(root / "j" / manifest.directory, manifest)
@@ -81,17 +86,41 @@ def test_rollback_abandons_delayed_commits_but_not_the_new_history(rolled_back: 
 
 @pytest.mark.parametrize("latest", [False, True])
 def test_resume_inherits_skips(rolled_back: Path, latest: bool) -> None:
-    assert submit(rolled_back, None, latest=latest) == History(skipped_steps=SKIPPED)
+    assert submit(rolled_back, None, latest=latest) == History(skipped_steps=SKIPPED, rollback_steps=(20,))
 
 
 def test_run_from_scratch_inherits_nothing(rolled_back: Path) -> None:
     assert submit(rolled_back, None, completed=True) == History()
 
 
-def test_repeated_command_rolls_back_again_only_after_completion(rolled_back: Path) -> None:
-    request = create_request(20, "25", resume="auto")
-    assert submit(rolled_back, request).pending == ()
-    assert submit(rolled_back, request, completed=True).pending == (request,)
+@pytest.mark.parametrize("completed", [False, True])
+@pytest.mark.parametrize(("skip_steps", "resume"), [("25", "auto"), (None, "auto"), ("25", "latest"), ("25", "b")])
+def test_rollback_is_repeated_only_for_a_named_run(
+    rolled_back: Path, skip_steps: str | None, resume: str, completed: bool
+) -> None:
+    request = create_request(20, skip_steps, resume=resume)
+    assert submit(rolled_back, request, completed=completed).pending == ((request,) if resume == "b" else ())
+
+
+def test_new_skips_do_not_repeat_a_rollback(rolled_back: Path) -> None:
+    save(rolled_back, "b", 30, generation=3)
+    (pending,) = submit(rolled_back, create_request(20, "35", resume="auto")).pending
+    assert history.format_flags(pending) == "--skip-steps 35"
+    with pytest.raises(UsageError) as raised:
+        submit(rolled_back, create_request(20, "26", resume="auto"))
+    assert "--resume b" in raised.value.hint
+
+
+def test_explicit_rollback_is_not_repeated_after_another_command(rolled_back: Path) -> None:
+    event = msgspec.structs.replace(CHANGED, request=create_request(20, None, resume="a"))
+    change = history.RecordedChange(event=event, runs=("a", "b"), target_number=2)
+    write_record(change_path(rolled_back / "j", 2), msgspec.json.encode(change), overwrite=False)
+    save(rolled_back, "b", 30, generation=3)
+    options = {"history_request": create_request(20, None, resume="a"), "resume": True, "resume_run": "a"}
+    spec = JobSubmitted("d", "t", mode="restart", checkpoint_dir=str(rolled_back), **options)
+    spec, notice = choose_starting_point(spec, "j", RunRecord(run="c", script="t", resume_run="b", first_run="a"))
+    assert (spec.resume_run, spec.history.pending) == ("b", ())
+    assert "already applied --rollback-to 20" in notice
 
 
 @pytest.mark.parametrize(("rollback_to", "skip_steps"), [(15, None), (30, None), (None, "5-20,99"), (10, "10")])
@@ -139,7 +168,29 @@ def test_invalid_steps_are_rejected(text: str) -> None:
 
 
 def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned() -> None:
-    spec = JobSubmitted("b", "t", history_request=REQUEST)
-    status = Status("j", spec=spec, saving=CheckpointStatus(checkpoint="b-g3n1"))
+    spec = JobSubmitted("b", "t")
+    status = Status(
+        "j",
+        history=history.with_event(History(), "b", CHANGED),
+        spec=spec,
+        saving=CheckpointStatus(checkpoint="b-g3n1"),
+    )
     assert rollback_flags(status, 20) == {"--rollback-to": "20", "--resume": "b"}
     assert rollback_flags(status, 30) == {"--rollback-to": "30"}
+    assert advise_resubmission(status, REQUEST).endswith("with --rollback-to 20 --resume b --skip-steps 25")
+
+
+def test_keep_every_requires_a_unit() -> None:
+    kind = get_type_hints(CheckpointSettings, include_extras=True)["keep_every"]
+    assert [convert(text, kind) for text in ("0", "2h")] == [0, 7200]
+    with pytest.raises(InvalidValueError):
+        convert("1000", kind)
+
+
+def test_listing_marks_final_and_protected_checkpoints(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for step in 10, 20:
+        save(tmp_path, "a", step)
+    save(tmp_path, "b", 30, ends_training=True, steps_before_spikes=(15,), normal_loss_step=25)
+    ls.__wrapped__(job="j", nats=None, checkpoint_dir=str(tmp_path))
+    rows = capsys.readouterr().out.splitlines()[-3:]
+    assert [row.partition("(")[2].partition(")")[0] for row in rows] == ["final", "", "before spike"]

@@ -11,7 +11,13 @@ import pytest
 from hypothesis import given
 
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
-from reknit.checkpoint.policy import find_deletable, find_dependent_run, find_expired_abandoned
+from reknit.checkpoint.policy import (
+    best_so_far,
+    find_deletable,
+    find_dependent_run,
+    find_expired_abandoned,
+    latest_regular,
+)
 
 INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
 CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")
@@ -165,15 +171,41 @@ def test_first_checkpoint_of_each_interval_is_kept_across_requeues() -> None:
     assert [one.manifest.step for one in listed] == [79, 78, 72, 48, 24, 1]
 
 
-def test_checkpoints_of_failed_runs_do_not_accumulate() -> None:
-    listed: list[Listed] = []
-    for step in range(1, 29):
-        runs = [f"r{number}" for number in range(step // 5 + 1)]
-        new = item(step, run=runs[-1], parent=listed[0].manifest.checkpoint if listed else "")
-        listed.insert(0, with_fields(new, after_failure=step % 5 == 4, earlier_runs=tuple(runs[:-1])))
-        deleted = {path for path, *_ in find_deletable(listed, run=runs[-1], keep=3)}
-        listed = [one for one in listed if one.path not in deleted]
-    assert [one.manifest.step for one in listed] == [28, 27, 26]
+def commit(listed: list[Listed], new: Listed, *, keep: int, goal: str = "") -> list[Listed]:
+    """Add a child of the first listed checkpoint, and return the checkpoints that retention keeps."""
+    parent = listed[0].manifest
+    links = {"regular_ancestor": latest_regular(parent), "best_ancestor": best_so_far(goal, parent)}
+    new = with_fields(new, parent=parent.checkpoint, earlier_runs=(*parent.earlier_runs, parent.run), **links)
+    deleted = {path for path, *_ in find_deletable([new, *listed], run=new.manifest.run, keep=keep, goal=goal)}
+    return [one for one in (new, *listed) if one.path not in deleted]
+
+
+@given(st.lists(st.tuples(st.booleans(), st.booleans(), st.none() | st.integers(0, 5)), max_size=20))
+def test_only_latest_and_best_checkpoints_remain_across_runs(saves: list[tuple[bool, bool, int | None]]) -> None:
+    listed = [item(1, measured=0)]
+    regular = [1]
+    values = {1: 0}
+    for step, (starts_run, has_failed, value) in enumerate(saves, 2):
+        new = item(step, run=f"r{step}" if starts_run else listed[0].manifest.run, measured=value)
+        listed = commit(listed, with_fields(new, after_failure=has_failed), keep=2, goal="max:val_loss")
+        regular += [] if has_failed else [step]
+        values[step] = value or 0
+        assert {one.manifest.step for one in listed} == {step, *regular[-2:], max(values, key=values.get)}
+
+
+@pytest.mark.parametrize("reason", ["another branch", "another goal"])
+def test_superseded_best_checkpoint_is_kept_for(reason: str) -> None:
+    goal = "min:val_loss"
+    listed = [item(1, measured=5)]
+    for step in 2, 3:
+        listed = commit(listed, item(step), keep=1, goal=goal)
+    if reason == "another branch":
+        listed.append(commit(listed, item(4, run="branch", measured=6), keep=1, goal=goal)[0])
+    else:
+        listed.append(item(4, parent="r-3", measured=6))  # The resumed run has continued to train.
+        goal = ""
+    listed = commit(listed, item(5, run="new", measured=1), keep=1, goal=goal)
+    assert {one.manifest.step for one in listed} == {1, 4, 5}
 
 
 def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None:

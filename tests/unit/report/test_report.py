@@ -29,6 +29,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
+from reknit.launcher.outcome import goodput_line
 from reknit.report import reducer
 from reknit.report.advice import advise
 from reknit.report.summary import summarize
@@ -269,3 +270,26 @@ def test_rollback_by_an_operator_is_an_incident(outcome: str | None, earlier: li
     incidents = job.report(now=200)["incidents"]
     assert [incident["kind"] for incident in incidents] == [*earlier, "rollback"]
     assert sum(incident["seconds"] for incident in incidents) == pytest.approx(14)
+    assert seconds(job.report(now=200))["repeated_steps"] == 60
+
+
+@pytest.mark.parametrize("second_target", [20, 40, 70])
+def test_abandoned_steps_are_subtracted_once_from_the_training_time(second_target: int) -> None:
+    job = training_job()
+    for time, step in (119, 40), (179, second_target):
+        job.world(time, "", planned=True)
+        for node in "ab":
+            job.exit(time, node, 100, 0, expected=True)
+        job.start(time, setup=(time, 0))
+        job.at(time, HistoryChanged(job.run, job.generation, HistoryRequest("id", rollback_to=step), StepRanges(), 100))
+        job.at(time, MilestoneReached(job.run, job.generation, "restore", step))
+        job.at(time + 1, MilestoneReached(job.run, job.generation, "first_step", step + 1))
+    assert seconds(job.report(now=189))["training"] == second_target + 10
+
+
+def test_summary_explains_an_upper_bound() -> None:
+    job = Job()
+    job.start(1)
+    job.exit(9, "a", expected=True)
+    job.at(10, JobFinished("first", "stopped"))
+    assert "no loop of reknit.State has reported its steps" in goodput_line(job.timeline, job.status)[0][0]

@@ -998,7 +998,7 @@ def test_replay_waits_for_the_health_check_of_the_named_node() -> None:
 
 
 @pytest.mark.parametrize("check", ["passes", "fails", "is lost"])
-def test_recurring_nan_fails_the_run_unless_a_health_check_removes_a_node(check: str) -> None:
+def test_recurring_nan_fails_the_run_unless_a_node_is_unhealthy_or_lost(check: str) -> None:
     cluster = cluster_with_health_checks()
     roll_back(cluster)
     roll_back(cluster, "recurred")
@@ -1012,7 +1012,7 @@ def test_recurring_nan_fails_the_run_unless_a_health_check_removes_a_node(check:
     else:
         cluster.alive.remove("b")
     cluster.wait(20)
-    if check == "fails":
+    if check != "passes":
         assert (cluster.end, cluster.layout, cluster.world.numerical_checks.replay) == (None, "aacc", NAN)
     else:
         assert (cluster.end.outcome, cluster.end.numerical_fault, cluster.failures) == ("failed", NAN, [])

@@ -305,7 +305,13 @@ class Committer:
         write_report(directory, report)
         if not list_reports(directory).issuperset(pending.writers):
             return
-        draft = pending.draft(self._read_reports(pending, directory), self.parent, job=context.job, run=context.run)
+        draft = pending.draft(
+            self._read_reports(pending, directory),
+            self.parent,
+            job=context.job,
+            run=context.run,
+            goal=context.keep_best,
+        )
         if self.parent is None and context.resume:  # Only the store has the parent's manifest.
             draft = msgspec.structs.replace(draft, parent=self.resumed_from or "", verified_steps=0)
         commit_locally(context.checkpoint_dir, draft)
@@ -350,7 +356,9 @@ class Committer:
         context = self._context
         path = self._path(pending)
         reports = self._read_reports(pending, path)
-        draft = pending.draft(reports, self._find_parent(pending), job=context.job, run=context.run)
+        draft = pending.draft(
+            reports, self._find_parent(pending), job=context.job, run=context.run, goal=context.keep_best
+        )
         self._advance(pending, Stage.COMMITTING)
         manifest = commit(
             self._root, draft, self._event_log(), lambda name: self._record_progress(pending, f"checked {name}")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, directory_name, draft_manifest
+from reknit.checkpoint.policy import best_so_far, latest_regular
 from reknit.checkpoint.reports import Report
 from reknit.events import Terms
 from reknit.runtime.errors import CheckpointError
@@ -54,6 +55,7 @@ class PendingCheckpoint:
     workers: int = 0
     evaluation: Mapping[str, float] | None = None
     after_failure: bool = False
+    ends_training: bool = False
     requires: Sequence[str] = ()
     steps_before_spikes: Sequence[int] = ()
     normal_loss_step: int | None = None
@@ -92,7 +94,7 @@ class PendingCheckpoint:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None
 
-    def draft(self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str) -> Manifest:
+    def draft(self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str) -> Manifest:
         """Return the manifest for the reports of all writers. Raise `CheckpointError` if their states differ."""
         for report in reports:
             if report.fingerprint != self.fingerprint:
@@ -119,5 +121,8 @@ class PendingCheckpoint:
             parts=self.parts,
             after_failure=self.after_failure,
             requires=self.requires,
+            ends_training=self.ends_training,
+            regular_ancestor=None if parent is None else latest_regular(parent),
+            best_ancestor=None if parent is None else best_so_far(goal, parent),
             earlier_runs=() if parent is None else {*parent.earlier_runs, parent.run} - {run},
         )

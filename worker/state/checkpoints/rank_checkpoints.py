@@ -247,6 +247,7 @@ class Checkpoints:
             workers=len(parts),
             evaluation=evaluation,
             after_failure=after_failure,
+            ends_training=parts[0].is_result,
             requires=list(filter(None, parts[0].final_checkpoints)),
         )
         if (losses := loss_history_of(parts)) is not None:

@@ -19,7 +19,7 @@ from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpo
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
 from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
 from reknit.checkpoint.manifest import verify as verify_files
-from reknit.checkpoint.policy import find_dependent_run
+from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.cli import options
@@ -125,7 +125,9 @@ def ls(
     Exits with code 1 if a checkpoint is found to be damaged.
     """
     directory, name = place()
-    rows = [_row(listed, check=check) for listed in list_checkpoints(directory, name) if listed.is_visible]
+    stored = list_checkpoints(directory, name)
+    before_spikes = find_kept_for_spikes(stored)
+    rows = [_row(listed, before_spikes, check=check) for listed in stored if listed.is_visible]
     if as_json:
         output.document(rows)
     elif rows:
@@ -153,7 +155,7 @@ async def _request(settings: Settings) -> None:
         output.note(f"requested a checkpoint of job {reader.job} at step {request.at_step} or later")
 
 
-def _row(listed: Listed, *, check: bool) -> dict[str, Any]:
+def _row(listed: Listed, before_spikes: set[str], *, check: bool) -> dict[str, Any]:
     manifest, problem = listed.manifest, listed.problem
     state = "damaged" if problem else "committed"
     if listed.is_abandoned:
@@ -176,6 +178,8 @@ def _row(listed: Listed, *, check: bool) -> dict[str, Any]:
         "time": manifest.created if manifest else None,
         "size": manifest.bytes if manifest else None,
         "pinned": listed.pinned,
+        "final": manifest is not None and manifest.ends_training,
+        "before_spike": manifest is not None and manifest.checkpoint in before_spikes,
         "measured": dict(manifest.measured) if manifest else {},
         "path": str(listed.path),
         "state": state,
@@ -192,7 +196,8 @@ def _cell(row: dict[str, Any], column: str) -> str:
         return time.strftime("%F %T", time.localtime(value))
     if column == "size":
         return format_bytes(value)
-    notes = [f"{name} {found:.4g}" for name, found in row["measured"].items()] + ["pinned"] * row["pinned"]
+    notes = [f"{name} {found:.4g}" for name, found in row["measured"].items()]
+    notes += [mark.replace("_", " ") for mark in ("final", "before_spike", "pinned") if row[mark]]
     return f"{value}" + (f" ({', '.join(notes)})" if column == "state" and notes else "")
 
 

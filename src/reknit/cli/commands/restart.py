@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from typing import Annotated
 
 import typer
@@ -27,6 +28,7 @@ from reknit.events import (
 from reknit.launcher import output
 from reknit.launcher.history_options import create_request
 from reknit.launcher.job_reader import open_active_job
+from reknit.launcher.outcome import advise_resubmission
 from reknit.run import history
 from reknit.runtime.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
 from reknit.status import requests
@@ -70,7 +72,8 @@ def restart(
 
 
 async def _restart(settings: Settings, request: HistoryRequest | None, wait: float) -> None:
-    async with open_active_job(settings) as (reader, status, _liveness):
+    advise = None if request is None else functools.partial(advise_resubmission, request=request)
+    async with open_active_job(settings, advise=advise) as (reader, status, _liveness):
         assert status.spec is not None
         event = requests.restart(status, request)
         if request is not None and request.rollback_to is not None:
