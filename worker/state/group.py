@@ -16,6 +16,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime._torch_compat import default_group_timeout
 from reknit.runtime.errors import UsageError
 from reknit.runtime.torch_features import GROUP_TIMEOUT
+from reknit.worker.process.script_misuse import warn_once
 
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 
@@ -125,6 +126,11 @@ class Group:
         """Print a message for the user on rank 0."""
         if self.rank == 0:
             report(message)
+
+    def report_once(self, message: str) -> None:
+        """Print a message for the user on rank 0, unless this process has already printed it."""
+        if self.rank == 0:
+            warn_once(message, message)
 
 
 def _rank_and_size() -> tuple[int, int]:

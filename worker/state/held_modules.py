@@ -33,14 +33,21 @@ class HeldModules:
     Args:
         owners: The objects whose attributes are searched for modules, by name.
         declared: The items of the ``State``, whose tensors this item omits.
-        warn: Called once with each reason why a resume may not be exact.
+        warn: Called with each reason why a resume may not be exact.
+        report_difference: Called with the reason why the current resume differs on this rank.
     """
 
-    def __init__(self, owners: Mapping[str, object], declared: Mapping[str, Any], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        owners: Mapping[str, object],
+        declared: Mapping[str, Any],
+        warn: Callable[[str], None],
+        report_difference: Callable[[str], None],
+    ) -> None:
         self._owners = owners
         self._declared = declared
         self._warn = warn
-        self._reported: set[str] = set()
+        self._report_difference = report_difference
         self._unchanged = {path: self._reproducible(tensors) for path, tensors in self._tensors().items()}
         """The checksum of each tensor that has the values that a restart recreates, by module and name."""
 
@@ -51,7 +58,7 @@ class HeldModules:
             if path in self._unchanged:
                 modules[path] = self._read_module(path, tensors)
             elif tensors:
-                self._warn_once(path, "is created during training, so it is not saved; create it before training")
+                self._warn(f"{path} is created during training, so it is not saved; create it before training")
         # The Trainer of transformers clears only the gradients of its model, so other gradients outlive a step.
         parameters = {path: (one.detach(), _dense_gradient(one)) for path, one in self._optimized().items()}
         return {"modules": modules, "parameters": parameters}
@@ -116,16 +123,15 @@ class HeldModules:
             if name in tensors:
                 _overwrite(tensors[name], values)
             else:
-                self._warn_once(path, f"has no tensor {name} yet; pass the module to State")
+                self._warn(f"{path} has no tensor {name} yet; pass the module to State")
         # The hooks that a resume repeats may have changed the tensors since this object was created.
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in unchanged})
         layout, digest = _digests(tensors, current)
         saved_layout, saved_digest = saved["digests"]
         if layout == saved_layout and digest != saved_digest:
-            self._warn_once(
-                path,
-                "has other initial weights than before the restart, and weights that training has not changed are "
-                "not saved; create it with the same weights at every start, or pass it to State",
+            self._report_difference(
+                f"{path} has other initial weights than before the restart, and weights that training has not changed "
+                "are not saved; create it with the same weights at every start, or pass it to State"
             )
 
     def modules(self) -> dict[str, Any]:
@@ -153,11 +159,6 @@ class HeldModules:
 
     def _optimized(self) -> dict[str, torch.Tensor]:
         return optimizers.undeclared_parameters(self._declared)
-
-    def _warn_once(self, path: str, problem: str) -> None:
-        if path not in self._reported:
-            self._reported.add(path)
-            self._warn(f"{path} {problem}")
 
 
 def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:

@@ -28,7 +28,7 @@ class KeepBest:
     def __init__(self, goal: str, group: Group) -> None:
         self.metric = recorder.goal = metric_of(goal)
         self._group = group
-        self._was_logged = self._has_warned = self._has_warned_unused = False
+        self._was_logged = False
 
     @property
     def is_pending(self) -> bool:
@@ -44,9 +44,9 @@ class KeepBest:
 
     def discard(self) -> None:
         """Discard a pending value, because the weights are about to change."""
-        if self.is_pending and not self._has_warned:
-            self._has_warned = self._was_logged = True
-            self._group.report(
+        if self.is_pending:
+            self._was_logged = True
+            self._group.report_once(
                 f"warning: --keep-best ignores a value of {self.metric}, because training continued before the state "
                 "could be saved; log it at the end of a step or an epoch"
             )
@@ -54,9 +54,8 @@ class KeepBest:
 
     def warn_if_unused(self) -> None:
         """Warn once if the script has not logged the metric."""
-        if self.metric and not self._was_logged and not self._has_warned_unused:
-            self._has_warned_unused = True
-            self._group.report(
+        if self.metric and not self._was_logged:
+            self._group.report_once(
                 f"warning: --keep-best has found no value of {self.metric} since the ranks started; pass it to "
                 "reknit.log inside state.loop()"
             )

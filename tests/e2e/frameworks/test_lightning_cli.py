@@ -42,6 +42,7 @@ def fit(sandbox: Sandbox, *args: str, flags: tuple[str, ...] = (), code: int = 0
 def test_run_with_the_last_checkpoint_is_resumed_and_extended(sandbox: Sandbox, reference: Sandbox) -> None:
     shown = fit(sandbox, "--ckpt_path=last", "--trainer.max_epochs=2", KILL_AT="9,14")
     assert "continues from reknit's state" in shown, shown
+    assert shown.count("pass save_config_kwargs") == 1, shown
     older = "--ckpt_path=actual/fixed/checkpoints/epoch=0-step=8.ckpt"
     assert "is neither" in fit(sandbox, older, flags=("--resume=latest",), code=1)
     fit(sandbox, "--ckpt_path=last", flags=("--resume=latest",))

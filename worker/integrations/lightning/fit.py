@@ -22,6 +22,7 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.state import random_state
 from reknit.worker.state.api import TrainerHandle
+from reknit.worker.state.group import report
 from reknit.worker.state.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
@@ -32,6 +33,11 @@ from .csv_logs import CsvLogs
 from .metrics import MetricReporter
 from .trainer_state import TrainerState
 from .wrapping import wrapped
+
+_FIXED_LOG_DIRECTORY = (
+    "if the log directory is the same at every start, a restart before the first completed step fails, because "
+    'the configuration file exists; to prevent that, pass save_config_kwargs={"overwrite": True} to LightningCLI'
+)
 
 
 class _Phase(enum.Enum):
@@ -68,7 +74,6 @@ class Fit:
         self._fetcher: Any = None  # `None` before the first epoch and after the last.
         self._samples_per_batch = 0
         self._has_uncounted_batch = False
-        self._warnings: set[str] = set()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -97,10 +102,15 @@ class Fit:
         original()
         self._has_saved_state = self._handle.has_saved_state()
         cli = sys.modules.get(f"{_compat.package_of(self._trainer).__name__}.cli")
-        if self._has_saved_state and cli is not None:
-            for callback in self._trainer.callbacks:
-                if isinstance(callback, cli.SaveConfigCallback):
-                    callback.overwrite = True  # It would take this run's config.yaml for that of another run.
+        if cli is None:
+            return
+        for callback in self._trainer.callbacks:
+            if not isinstance(callback, cli.SaveConfigCallback) or callback.overwrite or not callback.save_to_log_dir:
+                continue
+            if self._has_saved_state:
+                callback.overwrite = True  # It would take this run's config.yaml for that of another run.
+            elif self._trainer.is_global_zero and not callback.already_saved:
+                report(_FIXED_LOG_DIRECTORY)  # An existing file may protect the results of another run.
 
     def _load_checkpoint(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
@@ -122,7 +132,8 @@ class Fit:
             self._requested.check_resume(self._initial_path, is_latest=is_latest, report=self._loops().report)
 
     def _declare_held_modules(self) -> None:
-        held = HeldModules(self._state.owners_of_modules(), self._handle.declared_items, self._warn)
+        owners = self._state.owners_of_modules()
+        held = HeldModules(owners, self._handle.declared_items, self._warn, self._loops().report_difference)
         self._handle.declare(held_modules=held)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
 
@@ -318,9 +329,7 @@ class Fit:
         self._phase = _Phase.TRAINING
 
     def _warn(self, reason: str) -> None:
-        if reason not in self._warnings:
-            self._warnings.add(reason)
-            self._loops().report(f"warning: the Trainer may not resume exactly: {reason}")
+        self._loops().warn(reason)
 
 
 def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:

@@ -84,6 +84,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     _loops: TrainerLoops
     _progress: TrainerProgress
+    _generations: BufferedGenerations
 
     def __init__(self, trainer: Any, handle: TrainerHandle, *, replay: bool) -> None:
         self._trainer, self._handle, self._replay = trainer, handle, replay
@@ -98,7 +99,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer.get_resumed_dataloader = lambda loader, _: loader
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
-        self._warnings: set[str] = set()
         self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
         trainer.train = functools.wraps(trainer.train)(functools.partial(self._train, trainer.train))
 
@@ -130,7 +130,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = self._handle.start(**items)
         for setting in settings.inexact_settings(trainer):
-            self._warn(setting)
+            self._loops.warn(setting)
         best_checkpoint.claim_directory(args, self._loops.report)
         self._is_resuming = self._loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step
@@ -146,6 +146,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if self._start_time is None:  # The other callbacks have now run their `on_train_begin`.
             self._declare_attributes()
             self._loops.start(())
+            self._generations.discard_if_incomplete(self._loops.is_true_on_all)
         self._loops.start_epoch()
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
@@ -168,18 +169,15 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         declared = self._handle.declared_items
         callbacks = name_by_class(one for one in trainer.callback_handler.callbacks if not has_state_dict(one))
-        items = stateful_attributes(trainer, declared.values(), self._warn)
-        items["held_modules"] = HeldModules({"trainer": trainer, **callbacks}, declared, self._warn)
-        items["buffered_generations"] = BufferedGenerations(trainer, self._warn)
+        items = stateful_attributes(trainer, declared.values(), self._loops.warn)
+        owners = {"trainer": trainer, **callbacks}
+        items["held_modules"] = HeldModules(owners, declared, self._loops.warn, self._loops.report_difference)
+        self._generations = BufferedGenerations(trainer, self._loops.warn)
+        items["buffered_generations"] = self._generations
         self._handle.declare(**items)
         for name in items:
             self._handle.skip_restore_check(name)  # They need not load all that they save, for example after a resize.
         self._handle.skip_restore_check("trainer")  # It also saves arguments, which may change between runs.
-
-    def _warn(self, reason: str) -> None:
-        if reason not in self._warnings:
-            self._warnings.add(reason)
-            self._loops.report(f"warning: the Trainer may not resume exactly: {reason}")
 
     def _run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
         trainer = self._trainer
@@ -256,6 +254,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._batches = self._loops.open_batches(
                 self._loader, replay=self._replay, has_other_batch_size=self._progress.has_other_batch_size
             )
+            self._generations.discard_if_incomplete(self._loops.is_true_on_all)
         if self._counted_step != self._trainer.state.global_step:
             self._counted_step = self._trainer.state.global_step
             self._record_time()

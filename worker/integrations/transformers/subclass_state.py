@@ -29,6 +29,8 @@ class BufferedGenerations:
     def __init__(self, trainer: Any, warn: Callable[[str], None]) -> None:
         self._trainer = trainer
         self._warn = warn
+        self._initial = _compat.generation_buffers(trainer)
+        self._restored_names: list[str] | None = None  # `None` unless the ranks have yet to agree on a restore.
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's buffers, and the position in them."""
@@ -42,6 +44,22 @@ class BufferedGenerations:
         """Restore the buffers, unless the batches are now divided differently. TRL then fills them again."""
         if saved["layout"] == self._layout():
             vars(self._trainer).update(saved["buffers"])
+            self._restored_names = list(saved["buffers"])
+
+    def discard_if_incomplete(self, is_true_on_all: Callable[[bool], bool]) -> None:
+        """Undo a restore unless all ranks had saved their buffers, because all ranks must take part in a generation.
+
+        This is collective, unlike :meth:`load_state_dict`, because the ranks may load their items in different orders.
+        """
+        names = self._restored_names
+        self._restored_names = None
+        if names is None or is_true_on_all(bool(names)):
+            return
+        if names:
+            self._warn("all ranks generate the buffered completions again, because a rank failed to save its buffers")
+            for name in names:
+                delattr(self._trainer, name)
+            vars(self._trainer).update(self._initial)
 
     def _layout(self) -> list[int | None]:
         args = self._trainer.args

@@ -131,9 +131,10 @@ class Loops:
         self._open: list[Loop] = []
         self._has_raised = False  # Whether a loop has raised an exception since the latest iteration started.
         self._histories = Histories()
-        self._warnings: set[str] = set()
         self._loaders = WorkerLoaders({}, self._warn)
+        self.group = coordinator.group
         self.report = coordinator.group.report
+        self.report_difference = coordinator.report_difference
         self.guard = coordinator.guard
         self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
 
@@ -199,7 +200,7 @@ class Loops:
         siblings = self._siblings(depth)
         ordinal = len(siblings)
         if ordinal:
-            self._report_once(_CONSECUTIVE_INNER_LOOPS, _CONSECUTIVE_INNER_LOOPS)
+            self.group.report_once(_CONSECUTIVE_INNER_LOOPS)
         if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
             siblings.append(self._values["siblings"][depth][ordinal])
             self._return_to(siblings[ordinal])
@@ -563,7 +564,7 @@ class Loops:
     def _check_iterable(self, loop: Loop) -> None:
         self._warn(loop.iterable, skipping.resume_warning(accelerate_loaders.source(loop.iterable), replay=loop.replay))
         if not loop.replay and skipping.is_replayed_stream(loop.iterable):
-            self._report_once(_REPLAYED_STREAM, _REPLAYED_STREAM)
+            self.group.report_once(_REPLAYED_STREAM)
         for loader in loop.order.wrapped_loaders.values():
             self._warn(loop.iterable, skipping.resume_warning(loader, replay=True))
 
@@ -670,12 +671,8 @@ class Loops:
         return msgpack_codec.encode(position), values
 
     def _warn(self, iterable: object, reason: str) -> None:
-        self._report_once(reason, f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}")
-
-    def _report_once(self, reason: str, message: str) -> None:
-        if reason and reason not in self._warnings:
-            self._warnings.add(reason)
-            self._coordinator.group.report(message)
+        if reason:
+            self.group.report_once(f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}")
 
 
 def _samples_per_step(iterable: object) -> int:

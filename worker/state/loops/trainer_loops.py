@@ -16,7 +16,7 @@ class TrainerLoops:
     """Stands for ``for epoch in state.loop(...): for batch in state.loop(loader):`` in the loop of a framework.
 
     The framework decides what a step is, so a step may consume several batches. All methods are collective, except
-    for :meth:`close`. They are called in this order::
+    for :meth:`warn` and :meth:`close`. They are called in this order::
 
         start()
         for each epoch:
@@ -46,6 +46,12 @@ class TrainerLoops:
         self._batches: Loop | None = None
         self.report: Callable[[str], None] = loops.report
         """Prints a message on rank 0."""
+        self.report_difference = loops.report_difference
+        self.is_true_on_all = loops.group.is_true_on_all
+
+    def warn(self, reason: str) -> None:
+        """Print a reason why a resume may not be exact, once and on rank 0."""
+        self._loops.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
 
     def restore_counters(self, names: Collection[str]) -> bool:
         """Do only the first part of :meth:`start`, for a framework whose other objects cannot be loaded yet."""
