@@ -646,6 +646,11 @@ class Coordinator:
             self._queue.wait_for_current_stream()
         if plan.stop and self._check.awaits_verdict:
             self._conclude_check()
+        if plan.stop and not plan.snapshot:
+            self.group.report(
+                f"warning: step {self._step} is not saved before stopping, because its accumulated gradients are not "
+                "finite; a resume continues from the previous saved state"
+            )
         if plan.stop:
             self._start_final_save(measured)
         if plan.snapshot or starts_test:

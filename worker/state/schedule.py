@@ -172,7 +172,7 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     checkpoint = checkpoint or bool(measured.evaluated)
     if stop:
         agents_can_save = intervals.in_memory and not measured.evaluated
-        snapshot = not (measured.suspect_gradients and agents_can_save)  # Otherwise, they save the previous snapshot.
+        snapshot = not measured.suspect_gradients  # Otherwise, the previous state remains the latest one.
         # Two checkpoints would delay each other. The agents save the new snapshot next, if there is time.
         is_left_to_agents = measured.saver_running and agents_can_save
         checkpoint = snapshot and not is_left_to_agents

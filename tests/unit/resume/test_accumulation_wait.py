@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import fields, replace
 
+import pytest
+
 from reknit.run.grace import accumulation_timeout
 from reknit.worker.state.accumulation_wait import MIN_STEPS, TIMEOUT, AccumulationWait
 from reknit.worker.state.schedule import Intervals, Measurements, plan
@@ -69,9 +71,10 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
     assert saved == [0, 4, 8, 12]
 
 
-def test_stop_keeps_previous_snapshot_when_gradients_are_suspect() -> None:
-    measured = replace(IDLE, step=5, stop_requested=1, suspect_gradients=1)
-    planned = plan(Intervals(), measured, snapshot_step=1, checkpoint_step=0)
+@pytest.mark.parametrize(("in_memory", "evaluated"), [(True, 0), (False, 0), (True, 1)])
+def test_stop_keeps_previous_state_when_gradients_are_suspect(in_memory: bool, evaluated: int) -> None:
+    measured = replace(IDLE, step=5, stop_requested=1, suspect_gradients=1, evaluated=evaluated)
+    planned = plan(Intervals(in_memory=in_memory), measured, snapshot_step=1, checkpoint_step=0)
     assert (planned.stop, planned.snapshot, planned.checkpoint) == (True, False, False)
 
 
