@@ -54,7 +54,7 @@ from .snapshots.contents import PartContents
 from .snapshots.parts import Copy, Part, StepDigests
 from .snapshots.replicated import ReplicatedSnapshots
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
-from .trainings import RankState, Trainings, copy_to_host, fits_in_memory
+from .trainings import RankState, Trainings, copy_to_host, fits_in_memory, label_candidates
 from .unsaved_parameters import describe_unsaved
 from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
@@ -83,7 +83,7 @@ class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and resumes from them.
 
     It is used only under ``reknit run``. Its public methods are collective, except for :meth:`set_looping`,
-    :meth:`report_difference`, :meth:`note_change` and :meth:`note_data_order_checked`.
+    :meth:`report_difference`, :meth:`note_change`, :meth:`note_caveat` and :meth:`note_data_order_checked`.
 
     Args:
         agent: The socket to the agent.
@@ -193,6 +193,7 @@ class Coordinator:
         else:  # A Trainer creates the coordinator before it has wrapped its model.
             self._servers = self._connect_servers(self._hooks, self._attached)
         self._has_started = True
+        self.trainings.labels.start(label_candidates(items))
         self.guard.start_training(items)
         self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
@@ -298,6 +299,10 @@ class Coordinator:
     def note_change(self, condition: Condition) -> None:
         """Record for the verdict that the user has changed a condition, so that the repeated steps may differ."""
         self._check.accepted_changes.add(condition)
+
+    def note_caveat(self, caveat: str) -> None:
+        """Record for the verdict a possible effect of this resume that the digests cannot show."""
+        self._check.caveat = caveat
 
     def note_data_order_checked(self) -> None:
         """Record for the verdict that this rank has skipped the same samples that it had consumed before."""
@@ -455,7 +460,8 @@ class Coordinator:
         if exit_code == 0 and self.trainings.is_skipped:
             error = (
                 f"the script ended after training {self.trainings.number}, but the saved run had started another one; "
-                "after a restart, a script must start the same trainings, including the finished ones"
+                "after a restart, a script must start the same trainings, including the finished ones; if it has "
+                "omitted one, the files that it wrote since the restart may contain the weights of another training"
             )
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResultChanged(error))
@@ -696,6 +702,7 @@ class Coordinator:
 
     def _capture(self, locate: Locate) -> RankState:
         position, values = locate()
+        self.trainings.labels.discard_changed(label_candidates(self._items))
         return RankState(capture(self._items, {**self._items.values, LOOPS: values}), position)
 
     def _capture_checked(self, locate: Locate) -> RankState:
@@ -735,6 +742,7 @@ class Coordinator:
             evaluation=evaluation.get(self.keep_best.metric),
             losses=self._losses.history_to_save(),
             final_checkpoints=self.trainings.earlier if self.group.rank == 0 else (),
+            labels=self.trainings.labels.to_save() if self.group.rank == 0 else {},
         )
         is_first_of_training = not self._snapshot_durations and not is_result
         if is_first_of_training and self.group.rank == 0 and (warning := describe_unsaved(self._items, captured)):

@@ -14,15 +14,17 @@ import torch
 
 from reknit.checkpoint.object_store import storage_path
 from reknit.config.child_process_env import RunContext
-from reknit.runtime.errors import CheckpointError, UsageError
+from reknit.runtime.errors import CheckpointError, StateError, UsageError
 
 from .capture import CapturedState
 from .checkpoints.source import CheckpointSource
 from .group import Group
+from .items import Items
 from .saved import SavedState, Source
 from .snapshots import staging
 from .snapshots.parts import Part
 from .snapshots.store import memory_budget
+from .training_labels import TrainingLabels
 
 _EPOCH_REMEDY = "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
 
@@ -54,6 +56,11 @@ def copy_to_host(state: RankState) -> RankState:
     return RankState(dataclasses.replace(state.captured, tensors=copies, indices={}), state.position)
 
 
+def label_candidates(items: Items) -> dict[str, object]:
+    """Return the values that may distinguish a training from the other trainings of its script."""
+    return {"torch.initial_seed()": torch.initial_seed(), **items.values}
+
+
 class Trainings:
     """The trainings that this process has started.
 
@@ -61,6 +68,7 @@ class Trainings:
         earlier: The directory of each earlier training's final checkpoint, or None for one that has none.
         final_checkpoint: That directory for the current training, once it is known.
         is_skipped: Whether the current training had finished, and a later one had started, before the restart.
+        labels: The values that identify the current training.
     """
 
     def __init__(self, group: Group, context: RunContext) -> None:
@@ -71,6 +79,7 @@ class Trainings:
         self.earlier: tuple[str | None, ...] = ()
         self.final_checkpoint: str | None = None
         self.is_skipped = False
+        self.labels = TrainingLabels()
 
     @property
     def number(self) -> int:
@@ -120,6 +129,7 @@ class Trainings:
 
         Raises:
             CheckpointError: On all ranks, if any rank cannot read it.
+            StateError: On all ranks, if the script has started the later training instead of the current one.
         """
         directory = later.final_checkpoints[self.number - 1]
         saved = None
@@ -142,20 +152,36 @@ class Trainings:
                 "their steps, or start a new run with --resume never",
             )
         assert saved is not None
+        self._check_labels(saved.header, later)
         saved.check_world_size()
         self.final_checkpoint = directory
         self.is_skipped = True
         self._group.report(
             f"skipping training {self.number}, and restoring its final state from checkpoint {directory}; undeclared "
-            "variables that it assigns are not set"
+            "variables that it assigns are not set; if the script has omitted that training itself, a different "
+            "training now receives this state"
         )
         return saved
+
+    def _check_labels(self, expected: Part, later: Part) -> None:
+        name = self.labels.compare(expected=expected.labels, later=later.labels)
+        if name := self._group.broadcast(name, str | None, source=0):
+            raise StateError(
+                f"the script starts training {self.number} with the value of {name} that training {later.training} "
+                "had before the restart, so it would receive the state of another training; no state was lost",
+                hint="remove the code that omits finished trainings, because reknit skips them; or start a new run "
+                "with --resume never, which repeats the interrupted training",
+            )
 
     def _explain(self, limit: int) -> None:
         self._group.report(
             "a second training starts; a restart skips each finished training and restores only its declared state, "
             f"from a checkpoint that is kept; a script can run at most {limit} trainings (max_trainings); "
             f"{_EPOCH_REMEDY}"
+        )
+        self._group.report(
+            "after a restart, the script must not omit a finished training, for example because its output exists; "
+            "to let reknit check that, declare a value that identifies each training, as in State(fold=fold, ...)"
         )
         if self._context.init_from:
             self._group.report("--init-from applies only to the first training")

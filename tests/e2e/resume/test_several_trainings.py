@@ -58,3 +58,27 @@ def test_exception_on_one_rank_does_not_wait_for_a_collective_state_dict(sandbox
     job = run(sandbox, reknit_run(2, "--max-restarts=0"), "exception_in_loop", "", code=1, FAULT=fault, **WITH_TORCH)
     assert "ValueError: injected failure" in job.shown
     assert ("reading the state" in job.out) == (fault == "step")
+
+
+def interrupt_second_fold(sandbox: Sandbox, shape: str, code: int = 0) -> tuple[str, list[str]]:
+    """Return the output of the job, and the weight that each fold has saved."""
+    job = run(sandbox, reknit_run(2), "state_saved_folds", "", code=code, SHAPE=shape, KILL_AT="8", **WITH_TORCH)
+    return job.shown, [path.read_text() for path in sorted(sandbox.directory.glob("fold-*"))]
+
+
+def test_script_that_omits_a_finished_fold_fails_before_it_writes_a_file(sandbox: Sandbox) -> None:
+    shown, weights = interrupt_second_fold(sandbox, "omitting", code=1)
+    assert "starts training 1 with the value of fold that training 2 had" in shown, shown
+    assert weights == ["4"]
+
+
+def test_folds_inside_an_outer_loop_keep_their_files(sandbox: Sandbox) -> None:
+    shown, weights = interrupt_second_fold(sandbox, "nested")
+    assert "resume verified" in shown, shown
+    assert weights == ["4", "8"]
+
+
+def test_resume_is_not_verified_when_code_between_inner_loops_runs_again(sandbox: Sandbox) -> None:
+    shown, _ = interrupt_second_fold(sandbox, "consecutive")
+    assert "resume check is inconclusive" in shown, shown
+    assert "ran again with the restored weights" in shown

@@ -338,3 +338,16 @@ def test_epoch_counter_survives_several_skipped_trainings() -> None:
         saved = order.state_dict(len(list(original)), ended=True)
         after.start_training(restarted).resume(saved, rank_is_new=False)
     assert list(restarted) == list(original)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_shared_loader_causes_a_notice_before_any_restart(is_shared: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    attempt = Attempt()
+    notices: list[str] = []
+    monkeypatch.setattr(attempt.group, "report_once", notices.append)
+    first = seeded()
+    attempt.epoch(first)
+    attempt.epoch(first)
+    attempt.start_training()
+    attempt.epoch(first if is_shared else seeded())
+    assert bool(notices) == is_shared

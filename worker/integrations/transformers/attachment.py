@@ -126,6 +126,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._progress = TrainerProgress(trainer, self._requested.path)
         items = {"model": trainer.model_wrapped, "scheduler": trainer.lr_scheduler, "trainer": self._progress}
         items["callbacks"] = CallbackStates(trainer)
+        items["trainer_output_dir"] = ascii(args.output_dir)  # It distinguishes the trainings of a script.
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = self._handle.start(**items)

@@ -42,6 +42,11 @@ _USED_EARLIER = (
     "if an earlier training has used the same object, its generators and counters have returned to their initial "
     "values; create a loader for each training"
 )
+_SHARED_LOADER = (
+    "a loop continues with the generators or counters that another loop has left in its loader; a resume between "
+    "these loops may reset them, so that earlier shuffles repeat; to prevent that, declare the generators in State, "
+    "or create a loader for each training"
+)
 _ONLY_WHILE_IN_USE = (
     "it takes turns with other loaders or is also iterated elsewhere, so its generators and counters are saved only "
     "while its loop runs; declare the generators in State, or derive the order from the epoch"
@@ -309,9 +314,14 @@ class DataOrder:
         context.histories.claim(self._at_start)
         self._running_loaders = self._find_running_loaders()
         is_covered = accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
-        if site.histories is not None and not is_covered:
-            returning = [one for one in self._at_start if one.history not in site.histories]
-            if any(one.history.changes_in_loop and not context.is_declared(one.variable.owner) for one in returning):
+        returning = [one for one in self._at_start if one.history not in (site.histories or ())]
+        is_shared = any(
+            one.history.changes_in_loop and not context.is_declared(one.variable.owner) for one in returning
+        )
+        if is_shared and not is_covered:
+            if site.histories is None:
+                context.coordinator.group.report_once(_SHARED_LOADER)
+            else:
                 context.warn(self._iterable, _ONLY_WHILE_IN_USE)
         site.histories = {reading.history for reading in self._at_start}
         site.state["at_end"] = []

@@ -56,6 +56,11 @@ _CONSECUTIVE_INNER_LOOPS = (
     "again with later weights, so if that code saves or evaluates the model, make the enclosing loop a plain loop"
 )
 
+_REPEATED_WITH_LATER_WEIGHTS = (
+    "the code after a finished inner state.loop() ran again with the restored weights, so any model file or score "
+    "that it wrote may be wrong; if it writes one, make the enclosing loop a plain loop"
+)
+
 _Moment = tuple[bytes, dict[str, Any]]
 """The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
 
@@ -204,6 +209,7 @@ class Loops:
         if self._saved is not None and ordinal < self._target.frames[depth].ordinal:
             siblings.append(self._values["siblings"][depth][ordinal])
             self._return_to(siblings[ordinal])
+            self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
             return
         loop = self.enter(iterable, replay=replay)
         try:

@@ -54,6 +54,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
     final_checkpoints: tuple[str | None, ...] = ()
     """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
+    labels: dict[str, int] = {}  # In the part of rank 0; see `training_labels.py`.
 
     @property
     def training(self) -> int:

@@ -74,6 +74,8 @@ class ResumeCheck:
         """Whether the samples that this rank has skipped are known to be those that it had consumed."""
         self.accepted_changes: set[Condition] = set()
         """Further conditions that have changed since the state was saved, with the consent of the user."""
+        self.caveat: str | None = None
+        """A possible effect of this resume that the digests cannot show."""
         self.digest_seconds = 0.0
         """The time that the latest recorded step spent on its digests."""
         self.last_step: int | None = None
@@ -215,7 +217,7 @@ class ResumeCheck:
         self._end_comparison()
         self._reported_difference = None
         self._has_differed = verdict.outcome == "differs"
-        self._publish(verdict, max(one.compared for one in comparisons))
+        self._publish(verification.with_caveat(verdict, self.caveat), max(one.compared for one in comparisons))
         return False
 
     def restart(self) -> NoReturn:

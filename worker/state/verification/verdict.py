@@ -136,6 +136,14 @@ def verdict(comparisons: Sequence[Comparison], *, deterministic_kernels: bool, r
     return Verdict("nondeterministic", f"{difference}, but {evidence}. Likely cause: {_NONDETERMINISM}. {caveat}")
 
 
+def with_caveat(result: Verdict, caveat: str | None) -> Verdict:
+    """Add a clause about a possible effect of the resume that no comparison covers. Such a resume is not verified."""
+    if caveat is None:
+        return result
+    outcome: ResumeVerdict = "inconclusive" if result.outcome == "verified" else result.outcome
+    return Verdict(outcome, f"{result.detail.removesuffix('.')}. Note that {caveat}.")
+
+
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
     if not {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}.issuperset(changed):
