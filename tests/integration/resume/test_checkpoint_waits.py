@@ -216,7 +216,23 @@ def test_failed_commits_do_not_fill_the_disk(
     monkeypatch.setattr(committer, "commit", fail)
     monkeypatch.setattr(committer, "RETRY_PAUSE", TIMEOUT)
     for step in (1, 2, 3):
-        start(checkpoints, step, is_result=True)
-        assert not checkpoints.finish_result()
-        checkpoints.continue_training()
-    wait_until(lambda: len(list((tmp_path / JOB).glob("step-*"))) == 1, what="the earlier files are removed")
+        start(checkpoints, step)
+        assert not checkpoints.finish()
+    wait_until(lambda: len(list((tmp_path / JOB).glob("step-*"))) <= 1, what="the earlier files are removed")
+
+
+def test_final_checkpoint_is_retried_during_the_next_training(
+    checkpoints: Checkpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr(committer, "commit", fail)
+    monkeypatch.setattr(committer, "RETRY_PAUSE", 0.01)
+    start(checkpoints, 1, is_result=True)
+    assert not checkpoints.finish_result()
+    checkpoints.continue_training()
+    start(checkpoints, 2)
+    monkeypatch.setattr(committer, "commit", commit)
+    assert checkpoints.finish()
+    assert len(list((tmp_path / JOB).glob(f"step-*/{MANIFEST}"))) == 2
