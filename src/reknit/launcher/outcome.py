@@ -334,6 +334,7 @@ def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]]
         # A run without a checkpoint starts again, and would forget the steps that it skips already.
         steps = str(status.history.skipped_steps | StepRanges.of([fault.skip_steps]))
         lines.append(f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`")
+        lines.append("a bad sample returns in each epoch; to avoid that, replace it and keep the dataset's length")
     if fault.good_step:
         lines.append(f"to resume from the last good state after a correction: `{command({})}`")
         lines.append(

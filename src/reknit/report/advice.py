@@ -71,7 +71,7 @@ def _avoidable_costs(
         "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes with `--nnodes MIN:MAX`.",
     )
     yield (
-        seconds("waiting_for_nodes", {"failure", "hang"}),
+        seconds("waiting_for_nodes", {"failure", "hang"}) - report["seconds_without_nodes"],
         (
             "After failures, the job waited {} for new processes and for any `--health-check`. Check in `reknit "
             "status` that the standbys are ready. A spare node helps if nodes fail the check."
@@ -89,7 +89,7 @@ def _avoidable_costs(
     yield seconds("repeated_steps", FAILURES), f"Repeating steps after failures took {{}}. {remedy}"
     if not is_ring:
         yield (
-            seconds("setup", {*FAILURES, "resize", "planned restart"}),
+            seconds("setup", {*FAILURES, "resize"}),
             (
                 "The script's setup took {} after restarts. Check in `reknit status` that the standbys are ready, and "
                 "cache what the script prepares or compiles."

@@ -164,7 +164,7 @@ def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> 
         reason = "the world size has changed"
     else:
         checked = "the restored objects were read back"
-        reason = "no recorded step was repeated, as is normal after a planned stop or a rollback"
+        reason = "there is no record of them, as is normal after a planned stop or a rollback"
     return Verdict("not compared", f"{checked}{order}; the results of steps were not compared, because {reason}")
 
 

@@ -11,6 +11,7 @@ import typer
 
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates, rollback_target
+from reknit.checkpoint.run_record import RunRecords
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings, get_help_text
@@ -96,9 +97,11 @@ async def _restart(settings: Settings, request: HistoryRequest | None, wait: flo
 
 def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
     """Refuse a wrong step without a restart. If this machine does not see the checkpoints, the ranks check it."""
-    with contextlib.suppress(StoreUnreachable):
+    with contextlib.suppress(StoreUnreachable, OSError):
         listed = list_within(spec.checkpoint_dir, job)
-        if usable := candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run):
+        usable = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
+        # The run's mark distinguishes its empty directory from one that is not mounted on this machine.
+        if usable or RunRecords.of(spec, job).is_marked(spec.run):
             rollback_target(usable, step)
 
 

@@ -1,0 +1,20 @@
+"""`reknit restart` refuses a wrong step before it interrupts the job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from reknit.checkpoint.run_record import RunRecords
+from reknit.cli.commands.restart import _check_target
+from reknit.events import JobSubmitted
+from reknit.runtime.errors import UsageError
+
+
+def test_empty_directory_counts_only_if_it_is_that_of_the_run(tmp_path: Path) -> None:
+    spec = JobSubmitted(run="run1", script="train.py", checkpoint_dir=str(tmp_path))
+    _check_target(spec, "job", 77)
+    RunRecords.of(spec, "job").mark(spec.run)
+    with pytest.raises(UsageError, match="no usable checkpoint of step 77"):
+        _check_target(spec, "job", 77)
