@@ -191,7 +191,7 @@ class _Observed:
 
 def _field_digests(item: object) -> dict[str, int]:
     fields = dict(_fields(item, "", 0))
-    # A number beside the tensors, such as the index of the batch or its loading time, does not identify samples.
+    # A number among the tensors, such as the index of the batch or its loading time, does not identify samples.
     arrays = {path: one for path, one in fields.items() if isinstance(one, torch.Tensor | np.ndarray)}
     shallowest = sorted(arrays or fields, key=lambda path: path.count("."))[:_MAX_FIELDS]
     return {path: of_value(fields[path]) for path in shallowest}
