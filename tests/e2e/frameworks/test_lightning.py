@@ -106,7 +106,8 @@ def test_manual_optimization_resumes_exactly_with_pytorch_lightning(
 ) -> None:
     """The script carries gradients across batches, reloads its loader, and has a sampler that Lightning wraps."""
     complete(sandbox, "manual", KILL_AT="0:4,1:1,1:7,2:end")
-    assert records(sandbox.directory / "out", "starts") == ["0:0", "0:3", "1:0", "1:6", "2:9"]
+    # An epoch ends inside an accumulation, so the next snapshot follows the first optimizer step of the next epoch.
+    assert records(sandbox.directory / "out", "starts") == ["0:0", "0:3", "0:9", "1:6", "2:9"]
     assert_same_results(sandbox, reference["manual"])
 
 

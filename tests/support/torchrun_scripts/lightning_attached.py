@@ -201,7 +201,7 @@ class Model(L.LightningModule):
         if self.automatic_optimization:
             return loss
         self.manual_backward(loss)
-        if batch_idx % 3 == 2:  # The gradients are carried across the snapshots.
+        if batch_idx % 3 == 2:  # The gradients are carried across batches and epochs.
             self.optimizers().step()
             self.optimizers().zero_grad()
             self.lr_schedulers().step()
