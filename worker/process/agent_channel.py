@@ -29,6 +29,7 @@ from reknit.events import (
     ReductionServerLeft,
     ResumeChecked,
     Stall,
+    UsableSizes,
     Waits,
 )
 from reknit.run.resume_test_plan import ResumeTestPlan
@@ -206,6 +207,24 @@ class FaultFound(msgspec.Struct, frozen=True, tag=True):
     fault: NumericalFault
 
 
+class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
+    """Message with which every rank reports the same usable world sizes. See ``UsableSizesReported``."""
+
+    source: str
+    usable: UsableSizes | None
+    ends_attempt: bool = False  # The current size is not usable, so the rank waits to be killed.
+
+
+class ResizeDeferred(msgspec.Struct, frozen=True, tag=True):
+    """Message from the agent that states whether only temporary restrictions keep the job from being resized."""
+
+    is_deferred: bool
+
+
+class ResizeAllowed(msgspec.Struct, frozen=True, tag=True):
+    """Message with which rank 0 requests the planned restart for a deferred resize."""
+
+
 class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
     """Message with the spikes of the loss, which the agent publishes."""
 
@@ -283,7 +302,7 @@ Message = (
     | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
     | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
     | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged | FaultFound
-    | HistoryDecided | SpikesChanged
+    | HistoryDecided | SpikesChanged | SizesRestricted | ResizeDeferred | ResizeAllowed
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 
