@@ -14,11 +14,25 @@ if TYPE_CHECKING:
     from .worker.ring.training.accumulation_schedule import GradientNoise
     from .worker.ring.training.ring_api import Ring, join
     from .worker.ring.training.step_api import Step
+    from .worker.state.accumulation import accumulation_steps
     from .worker.state.api import State
 
-__all__ = ["GradientNoise", "Ring", "ShardsFailed", "State", "Step", "join", "lease", "load", "log", "subscribe"]
+__all__ = [
+    "GradientNoise",
+    "Ring",
+    "ShardsFailed",
+    "State",
+    "Step",
+    "accumulation_steps",
+    "join",
+    "lease",
+    "load",
+    "log",
+    "subscribe",
+]
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
+    "accumulation_steps": "reknit.worker.state.accumulation",
     "GradientNoise": "reknit.worker.ring.training.accumulation_schedule",
     "join": "reknit.worker.ring.training.ring_api",
     "lease": "reknit.worker.leases.api",

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 
+from reknit.events import UsableSizes
 from reknit.runtime.errors import UsageError
 
 
@@ -35,10 +35,8 @@ class GlobalBatch:
 
     def world_sizes(self) -> tuple[int, ...]:
         """Return the world sizes at which all ranks get the same number of micro-batches, in ascending order."""
-        count = self.micro_batches
-        small = [divisor for divisor in range(1, math.isqrt(count) + 1) if count % divisor == 0]
-        divisors = {*small, *(count // divisor for divisor in small)}
-        return tuple(divisor * self.model_parallel_size for divisor in sorted(divisors))
+        divisors = UsableSizes.divisors_of(self.micro_batches, self.reason).sizes
+        return tuple(divisor * self.model_parallel_size for divisor in divisors)
 
     def accumulation_steps(self, world_size: int) -> int | None:
         """Return the number of micro-batches per rank and optimizer step, or ``None`` if the size is not usable."""
