@@ -24,12 +24,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from harness import marked_scripts
 from harness.in_turns import ClockedContender, take_turns
 from harness.offspring import ProcessTracker
 from harness.state_runs import REKNIT, TIMEOUT, TORCHRUN, TURN_SECONDS
 
 WORKLOADS = Path(__file__).resolve().parent / "workloads"
-MARK = "# reknit"
 KILLS = (5, 11, 21)  # An epoch has eight steps.
 MAX_LINES = dict.fromkeys(("trainer_ddp", "trainer_fsdp", "trl_lora", "lightning_automatic", "lightning_manual"), 3)
 SCRIPTS = (*MAX_LINES, "accelerate_loop", "deepspeed_zero")
@@ -51,8 +51,8 @@ class Job:
     def __init__(self, stack: contextlib.ExitStack, script: str, ranks: int, *, ours: bool, **variables: str) -> None:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         self.tracker = stack.enter_context(ProcessTracker())
-        lines = [line for line in source(script) if ours or not line.endswith(MARK)]
-        (self.directory / "train.py").write_text("\n".join(lines))
+        modules = (*WORKLOADS.glob("frameworks/*.py"), WORKLOADS / "paused_clock.py")
+        marked_scripts.install(source(script), modules, self.directory, with_reknit=ours)
         variables |= {
             "OMP_NUM_THREADS": "1",
             "OUT": str(self.directory),
@@ -60,8 +60,6 @@ class Job:
         }
         (self.directory / "paused").write_bytes(struct.pack("d", 0.0))
         self._log = self.directory / "output.log"
-        for helper in (*WORKLOADS.glob("frameworks/*.py"), WORKLOADS / "paused_clock.py"):
-            (self.directory / helper.name).symlink_to(helper)
         command = [*(REKNIT if ours else TORCHRUN), f"--nproc-per-node={ranks}", "train.py"]
         self._process = self.tracker.start(command, tag="job", log=self._log, env=variables, cwd=self.directory)
 
@@ -82,8 +80,8 @@ class Job:
         return [path.read_text() for path in sorted(self.directory.glob("result-*"))]
 
 
-def source(script: str) -> list[str]:
-    return (WORKLOADS / "frameworks" / f"{script}.py").read_text().splitlines()
+def source(script: str) -> Path:
+    return WORKLOADS / "frameworks" / f"{script}.py"
 
 
 def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
@@ -92,7 +90,7 @@ def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
     actual = job.results()
     pairs = itertools.pairwise(step for step, _ in job.steps())
     return {
-        "lines_added": sum(line.endswith(MARK) for line in source(script)),
+        "lines_added": marked_scripts.lines_added(source(script)),
         "kills": len(list(job.directory.glob("killed-*"))),
         "identical": len(expected) == 3 and actual == expected,
         "steps_repeated_max": max(before - after + 1 for before, after in pairs),

@@ -36,6 +36,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "late_resume": ("late_resume.py",),
     "reporting": ("reporting.py",),
     "frameworks": ("frameworks.py", "--scripts", "trainer_ddp", "lightning_automatic", "accelerate_loop"),
+    "elastic": ("elastic.py", "--only", "ddp", "trainer", "stream"),
     "join": ("join.py", "--joins", "3"),
     "monitor": ("monitor.py", "--calm", "30", "--only", "worker-lost,worker-stuck,straggler,memory-low:growth"),
     "stragglers": ("stragglers.py", "--healthy-seconds", "120"),

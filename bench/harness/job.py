@@ -95,6 +95,7 @@ class Job:
         workers: int = 1,
         nodes: int = 1,
         min_nodes: int = 1,
+        max_nodes: int | None = None,
         ring: bool = True,
         flags: Sequence[str] = (),
         env: Mapping[str, str] | None = None,
@@ -108,8 +109,9 @@ class Job:
             script: The name of a script in bench/workloads, or an absolute path.
             args: The script's arguments.
             workers: The number of workers per node.
-            nodes: The number of nodes. With more than one, `reknit up` provides the control plane.
+            nodes: The number of nodes that `start` starts.
             min_nodes: The number of nodes that training waits for.
+            max_nodes: The largest size, by default `nodes`. With more than one, `reknit up` provides the control plane.
             ring: Whether the job runs in ring mode.
             flags: Additional flags for `reknit run`.
             env: Additional environment variables for all processes.
@@ -122,7 +124,8 @@ class Job:
         self._workers = workers
         self.nodes = [f"n{i}" for i in range(nodes)]
         """The names of the job's current nodes."""
-        self._min_nodes, self._max_nodes = min_nodes, nodes
+        self._min_nodes = min_nodes
+        self._max_nodes = nodes if max_nodes is None else max_nodes
         self._named = nodes
         self._hosts = hosts
         self.host_of: dict[str, Host] = {}
@@ -188,11 +191,22 @@ class Job:
         """Start a new node on the host of a lost node, and return the new node's name."""
         self.launchers.pop(node)
         host = self.host_of.pop(node, None)
-        fresh = f"n{self._named}"
-        self._named += 1
+        fresh = self._new_name()
         self.nodes[self.nodes.index(node)] = fresh
         self._start_node(fresh, host)
         return fresh
+
+    def add_node(self) -> str:
+        """Start a further node, and return its name."""
+        node = self._new_name()
+        self.nodes.append(node)
+        self._start_node(node, self._hosts.add() if self._hosts else None)
+        return node
+
+    def _new_name(self) -> str:
+        name = f"n{self._named}"
+        self._named += 1
+        return name
 
     def _reknit(self, tag: str, *args: str, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
         command = [*prefix, sys.executable, "-P", "-m", "reknit.cli", *args]

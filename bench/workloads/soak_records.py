@@ -34,8 +34,8 @@ class Recorder:
         """Record the dataset indices of a micro-batch that this worker is about to compute."""
         self._write("samples", step=step, samples=samples)
 
-    def weights(self, step: int, digest: str) -> None:
-        """Record the digest of the weights after a step."""
+    def weights(self, step: int, digest: str | None) -> None:
+        """Record that a step has updated the weights, and their digest if they are compared bitwise."""
         self._write("weights", step=step, digest=digest)
 
     def snapshot(self) -> None:
@@ -49,6 +49,7 @@ class Recorder:
 
     def _write(self, kind: str, **fields: object) -> None:
         origin = {"node": os.environ.get(NODE_VARIABLE, ""), "pid": os.getpid(), "time": time.time()}
+        origin |= {"rank": int(os.environ.get("RANK", "0")), "size": int(os.environ.get("WORLD_SIZE", "1"))}
         # A single write keeps the lines of different workers apart.
         os.write(self._descriptor, json.dumps({"kind": kind, **origin, **fields}).encode() + b"\n")
 
