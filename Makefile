@@ -88,6 +88,7 @@ test-tensorflow: setup $(TENSORFLOW)/.ready  ## Install tensorflow-cpu under bui
 	TENSORFLOW_PYTHON="$(CURDIR)/$(TENSORFLOW)/bin/python" $(BIN)/pytest -m slow tests/e2e/restart/test_tensorflow.py
 
 # This environment sees the packages of .venv, so torch is not installed again. DeepSpeed's build imports torch.
+# litdata needs torchvision only for images. Its CUDA build fails to import with a CPU build of torch.
 FRAMEWORKS := build/frameworks
 PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
 share-packages = echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PURELIB)')')" \
@@ -96,10 +97,11 @@ $(FRAMEWORKS)/.ready: tests/e2e/frameworks/requirements.txt $(STAMP)
 	$(BIN)/python -m venv --clear --without-pip $(FRAMEWORKS)
 	$(call share-packages,$(FRAMEWORKS))
 	$(FRAMEWORKS)/bin/python -m pip install -q --disable-pip-version-check --no-build-isolation -c constraints.txt -r $<
+	$(FRAMEWORKS)/bin/python -m pip uninstall -q -y torchvision
 	@touch $@
 
 # -P keeps this directory out of sys.path. DeepSpeed looks for ninja on the PATH.
-test-frameworks: $(FRAMEWORKS)/.ready  ## Install DeepSpeed, TRL and torchtitan under build/, and test all frameworks
+test-frameworks: $(FRAMEWORKS)/.ready  ## Install DeepSpeed, TRL, torchtitan and litdata under build/, and test all frameworks
 	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest -m '' --no-skips tests/e2e/frameworks
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import select
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,6 +11,8 @@ from contextlib import suppress
 from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints
+
+_POLL_MILLISECONDS = 100
 
 
 class AgentInbox:
@@ -24,6 +27,7 @@ class AgentInbox:
         saver: The status of the agent's saver, if it has started one.
         requested_step: The minimum step of the latest checkpoint that a user has requested.
         is_terminating: Whether the agent has announced a stop signal that must not be deferred.
+        is_resize_deferred: Whether a resize is waiting for the end of the epoch.
     """
 
     def __init__(self, agent: socket.socket, checkpoints: Checkpoints) -> None:
@@ -34,6 +38,7 @@ class AgentInbox:
         self.saver: agent_channel.SaverStatus | None = None
         self.requested_step = 0
         self.is_terminating = False
+        self.is_resize_deferred = False
 
     def poll(self) -> None:
         """Receive the pending messages without blocking."""
@@ -48,10 +53,20 @@ class AgentInbox:
                     self.requested_step = message.step
                 elif isinstance(message, agent_channel.Terminating):
                     self.is_terminating = True
+                elif isinstance(message, agent_channel.ResizeDeferred):
+                    self.is_resize_deferred = message.is_deferred
                 elif isinstance(message, agent_channel.ServerChanged):
                     self._server_changes.append(message)
                 elif isinstance(message, agent_channel.EventLogReplaced):
                     self._checkpoints.event_log = message.event_log
+
+    def wait_for_stop(self) -> None:
+        """Block until the agent has requested a stop, or has announced its stop signal."""
+        poller = select.poll()
+        poller.register(self._agent, select.POLLIN)
+        while self.stop is None and not self.is_terminating:
+            poller.poll(_POLL_MILLISECONDS)  # A signal handler may receive the message first.
+            self.poll()
 
     def poll_terminating(self) -> bool:
         """Return whether a stop signal must take effect immediately. A signal handler calls this method."""

@@ -18,6 +18,7 @@ from .ddp.bucket_order import ddp_models
 from .ddp.ordered_reduction import OrderedHooks
 from .group import report
 from .items import Items
+from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class State:
         runner = _Runner(Items(items), options)
         object.__setattr__(self, "_runner", runner)
 
-    def loop(self, iterable: Iterable[T], *, replay: bool = False) -> Loop[T]:
+    def loop(self, iterable: Iterable[T], *, replay: bool = False, resizable: Resizable = False) -> Loop[T]:
         """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
 
         The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
@@ -105,11 +106,16 @@ class State:
             iterable: The epochs, steps or batches.
             replay: Whether a resume loads and discards the consumed batches of a ``DataLoader``, instead of skipping
                 their indices. This is slow, but reproduces a random generator that the dataset keeps in each worker.
+            resizable: How a stream continues at another world size. ``True`` declares that its ``state_dict()`` is
+                equal on all ranks and valid at any size. ``"approximate"`` accepts repeated or missed samples. By
+                default, the job keeps its size until the epoch ends. A range and a ``DataLoader`` with a
+                ``DistributedSampler`` need no declaration. All ranks must pass the same value.
 
         Raises:
             StateError: After the first step, if an item cannot be serialized. The message names it. After a
                 restart, if an item has not loaded its saved tensors.
-            UsageError: In ring mode, where :meth:`Ring.steps` is the training loop.
+            UsageError: In ring mode, where :meth:`Ring.steps` is the training loop. With ``resizable=True``, if the
+                iterable has no ``state_dict()``, or if the result differs between the ranks.
         """
         if self._runner.in_ring_mode:
             raise UsageError(
@@ -117,7 +123,8 @@ class State:
                 hint="iterate over ring.steps(...) inside `with reknit.join(state) as ring:`; to use state.loop(), "
                 "remove reknit.join and --ring",
             )
-        return Loop(iterable, functools.partial(self._runner.run, replay=replay))
+        check_declaration(iterable, resizable)
+        return Loop(iterable, functools.partial(self._runner.run, replay=replay, resizable=resizable))
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
@@ -183,11 +190,13 @@ class _Runner:
             self.hooks = _process_hooks()
         self.hooks.register(ddp_models(items))
 
-    def run(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
+    def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         if not self.open_loops:
             self.items.reject_fsdp1()  # The script may have wrapped layers since it declared their model.
         return self._counting(
-            self._run_unchanged(iterable) if self._agent is None else self._run_saving(iterable, replay=replay)
+            self._run_unchanged(iterable)
+            if self._agent is None
+            else self._run_saving(iterable, replay=replay, resizable=resizable)
         )
 
     @property
@@ -195,12 +204,12 @@ class _Runner:
         """Whether this process is a rank of ``reknit run`` in restart mode."""
         return self._agent is not None
 
-    def trainer_loops(self) -> TrainerLoops:
+    def trainer_loops(self, resizable: Resizable) -> TrainerLoops:
         from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
 
         loops = _process_loops(is_trainer=True)
         loops.start_training(self.items, self.options)
-        return TrainerLoops(loops, on_close=self._remove_trainer_items)
+        return TrainerLoops(loops, on_close=self._remove_trainer_items, resizable=resizable)
 
     def _remove_trainer_items(self) -> None:
         while self.trainer_names:
@@ -213,14 +222,14 @@ class _Runner:
         finally:
             self.open_loops -= 1
 
-    def _run_saving(self, iterable: Iterable[T], *, replay: bool) -> Iterator[T]:
+    def _run_saving(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         loops = _process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
-            yield from loops.run(iterable, replay=replay)
+            yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
         loops.start_training(self.items, self.options)
         try:
-            yield from loops.run(iterable, replay=replay)
+            yield from loops.run(iterable, replay=replay, resizable=resizable)
         finally:
             loops.end_training()
 
@@ -285,12 +294,15 @@ class TrainerHandle:
     Args:
         state: The script's further items and options, if it has any.
         caller: The name of the public function, for error messages.
+        resizable: The declaration for the training loader. See :meth:`State.loop`.
 
     Raises:
         UsageError: If the argument is not a ``State``, or in ring mode.
     """
 
-    def __init__(self, state: State | None, caller: str) -> None:
+    def __init__(self, state: State | None, caller: str, *, resizable: Resizable = False) -> None:
+        check_argument(resizable)
+        self._resizable = resizable
         if not isinstance(state, State | None):
             raise UsageError(
                 f"the second argument of {caller} must be a reknit.State, not a {type(state).__name__}",
@@ -320,7 +332,7 @@ class TrainerHandle:
             UsageError: If the script has declared one of the names itself, or if another training is running.
         """
         self.declare(**items)
-        return self._runner.trainer_loops()
+        return self._runner.trainer_loops(self._resizable)
 
     def declare(self, **items: Any) -> None:
         """Add or replace objects of the framework, which may happen after :meth:`start` but before the first step.

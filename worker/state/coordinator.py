@@ -38,6 +38,7 @@ from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
 from .description import LOOPS
 from .device_queue import DeviceQueue
+from .epoch_restriction import EpochRestriction
 from .group import Group
 from .history_requests import HistoryRequests
 from .initial_state import initialize
@@ -152,6 +153,7 @@ class Coordinator:
             before_rollback=self._prepare_rollback,
         )
         self._inbox = AgentInbox(agent, self._checkpoints)
+        self.epoch_restriction = EpochRestriction(self.group, agent, self._inbox)
         self.sigterm = DeferredSigterm(self._inbox.poll_terminating)
         self._announced = agent_channel.Looping(looping=False)
         self._stopped = False
@@ -334,6 +336,13 @@ class Coordinator:
         """Whether the run was started with ``--allow-dataset-change``."""
         return self._attached.allow_dataset_change
 
+    def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
+        """Save and stop before an epoch's first batch if a resize is waiting for that point."""
+        if self._stopped or not self.epoch_restriction.is_active:
+            return
+        if schedule.allows_deferred_resize(self._measure(postpone=not resumable)):
+            self._meet(locate, self._measure_at_boundary(resumable=resumable))
+
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
         """Save before an epoch's first batch if a save is waiting, since an accumulation may end with the epoch."""
         if self._accumulation_wait.is_waiting and not self._stopped:
@@ -420,6 +429,7 @@ class Coordinator:
 
     def _measure_at_end(self) -> schedule.Measurements:
         self._queue.wait_for_current_stream()
+        self._checkpoints.continue_training()
         measured = self._measure(postpone=True)
         is_comparing = self._check.last_step is not None and not self._check.awaits_next_loop(self._step)
         if is_comparing or measured.mismatch:
@@ -555,7 +565,6 @@ class Coordinator:
 
     def _measure(self, *, postpone: bool, has_unreduced_gradients: bool = False) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
-        self._checkpoints.continue_training()
         self._queue.use(self._items.accelerator())
         # A stop would have to wait for all queued steps. One of them remains, so that the device stays busy.
         self._queue.wait(remaining=1)
@@ -593,6 +602,8 @@ class Coordinator:
             update_step=self.optimizer_steps.update_step,
             update_interval=self.optimizer_steps.longest_interval,
             negated_stop_timeout=-self._stop_timeout(now),
+            resize_window=self.epoch_restriction.window(),
+            resize_deferred=self._inbox.is_resize_deferred,
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(ours)))
         self._is_accumulating = bool(measured.accumulating)
@@ -606,6 +617,7 @@ class Coordinator:
         return measured
 
     def _measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
+        self._checkpoints.continue_training()
         postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
         return self._measure(
             postpone=postpone or not resumable, has_unreduced_gradients=self._items.has_unreduced_gradients()
@@ -640,6 +652,7 @@ class Coordinator:
             self._conclude_check()
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
+        measured = self.epoch_restriction.advance(measured)
         with self._step_counter.saving():
             measured = self._advance_checkpoints(measured)
         measured = self._postpone_in_accumulation(measured)

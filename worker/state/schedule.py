@@ -32,6 +32,14 @@ class Intervals:
     in_memory: bool = True  # Whether snapshots are taken between checkpoints.
 
 
+class ResizeWindow(enum.IntEnum):
+    """When the open loops allow a change of the world size. The highest value of any rank applies."""
+
+    ALWAYS = 0
+    NOW = 1  # Only between epochs, and an epoch is about to start.
+    LATER = 2  # Only between epochs, and an epoch has started.
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurements:
     """The timings and flags that the ranks all-reduce to decide when to save. Flags are 0 or 1; times are seconds."""
@@ -63,6 +71,8 @@ class Measurements:
     update_step: float = 0.0  # The step in which an optimizer last stepped.
     update_interval: float = 1.0  # The highest number of steps between two steps of one optimizer.
     negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
+    resize_window: float = ResizeWindow.ALWAYS
+    resize_deferred: float = 0.0  # A resize is waiting for the end of the epoch.
 
 
 @dataclasses.dataclass(slots=True)
@@ -123,6 +133,12 @@ def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> 
     if has_stalled:
         return False
     return (age if wait is Wait.BRIEFLY else idle) < STALL_TIMEOUT
+
+
+def allows_deferred_resize(measured: Measurements) -> bool:
+    """Return whether a resize is waiting, and the ranks can now save a state that is valid at any world size."""
+    is_transferable = measured.resize_window != ResizeWindow.LATER and not measured.accumulating
+    return bool(measured.resize_deferred) and is_transferable and not measured.postpone
 
 
 def superseded(values: Sequence[float | None], goal: str) -> list[int]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from reknit.runtime.errors import UsageError
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.loops.resizability import Resizable
 
 from . import _compat
 from .fit import Fit
@@ -21,7 +22,7 @@ _REJECTED_CALLBACKS = {
 }
 
 
-def attach(trainer: Any, state: State | None = None, *, replay: bool = False) -> None:
+def attach(trainer: Any, state: State | None = None, *, replay: bool = False, resizable: Resizable = False) -> None:
     """Make each ``trainer.fit()`` survive failures, and resume at the exact batch.
 
     Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
@@ -32,6 +33,7 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
         trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.
         state: Further items to save, and options such as ``snapshot_every``.
         replay: Whether a resume loads and discards the consumed batches, as in :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See :meth:`reknit.State.loop`.
 
     Raises:
         UsageError: If the argument is not a ``Trainer``, or in ring mode. ``fit`` raises it before the first step if
@@ -44,7 +46,7 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False) ->
         trainer.fit(model, loader)
     """
     package = _compat.package_of(trainer)
-    handle = TrainerHandle(state, _CALLER)
+    handle = TrainerHandle(state, _CALLER, resizable=resizable)
     if not handle.saves:
         return
     _compat.probe(trainer)

@@ -277,7 +277,7 @@ class Fit:
         self._samples_per_batch = skipping.samples_per_step(loader)
         sampler = _prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
-        return self._loops().open_batches(loader, replay=self._replay)
+        return self._loops().open_batches(loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None)
 
     def _position(self) -> dict[str, Any]:
         prefetched = None if self._fetcher is None else _compat.prefetched_batches(self._fetcher)
@@ -300,7 +300,8 @@ class Fit:
         for one in _compat.validation_loaders(self._trainer) if position["has_validated"] else ():
             if getattr(one, "persistent_workers", False):
                 iter(one)  # Only the first iterator of such a loader draws a seed from the global generator.
-        rest = itertools.chain(map(batches.unpack, position["prefetched_batches"]), self._open_batches(loader))
+        prefetched = () if self._loops().is_resized else position["prefetched_batches"]
+        rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
         with self._intercepting(loader, lambda _: rest):
             iter(self._fetcher)
         self._finish_resume(counters)

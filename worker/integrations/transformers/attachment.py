@@ -22,6 +22,7 @@ from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.held_modules import HeldModules, name_by_class
 from reknit.worker.state.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
+from reknit.worker.state.loops.resizability import Resizable
 
 from . import _compat, best_checkpoint, checkpoint_files, settings
 from .progress import CallbackStates, Position, TrainerProgress
@@ -35,7 +36,7 @@ _NO_CHECKPOINT = "/dev/null"
 """The Trainer starts in mid-epoch only if it has the path of a checkpoint. It finds no files below this one."""
 
 
-def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False) -> None:
+def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False, resizable: Resizable = False) -> None:
     """Save a Trainer's state to memory between steps, and continue at the same batch after a restart.
 
     Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It saves the model, the
@@ -48,6 +49,7 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
         state: Further items, and options such as ``snapshot_every``. A step is an optimizer step.
         replay: Whether a resume loads the consumed batches again. See :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See :meth:`reknit.State.loop`.
 
     Raises:
         UsageError: If the arguments have the wrong types, if a setting or the version of transformers is not supported,
@@ -61,7 +63,7 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
     """
     if not isinstance(trainer, Trainer):
         raise UsageError(f"reknit.transformers.attach expects a transformers.Trainer, not a {type(trainer).__name__}")
-    handle = TrainerHandle(state, "reknit.transformers.attach")
+    handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
     if not handle.saves:
         return
     if any(isinstance(callback, _Attachment) for callback in trainer.callback_handler.callbacks):

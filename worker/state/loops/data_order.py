@@ -131,6 +131,7 @@ class DataOrder:
         }
         """The loaders whose iterators a wrapper creates, by path."""
         self.digest = OrderDigest(context.generator_states, only_first_item=not self._pipeline.has_dataset)
+        self.has_dataset = self._pipeline.has_dataset
         self.has_other_dataset = False
         """Whether the loop resumes although the length of a dataset has changed."""
 

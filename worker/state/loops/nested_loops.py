@@ -33,6 +33,8 @@ from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state
 from .pipeline_state import Histories
+from .position_transfer import PositionTransfer
+from .resizability import Resizable, is_stateful_stream
 from .skipped_steps import SkippedSteps
 from .worker_loaders import WorkerLoaders
 
@@ -44,11 +46,6 @@ _STEPS_UNTIL_INNERMOST = 100
 _REPLAYED_STREAM = (
     "a stream that was passed to state.loop() cannot save its position, so a resume must read all consumed items "
     'again; to avoid that, see "Resume a stream without reading it again" in docs/how-to/state-recipes.md'
-)
-
-_NOT_REDISTRIBUTED = (
-    "at a new world size, only a DataLoader with a DistributedSampler, or one of Accelerate with a seedable sampler, "
-    "can be redistributed"
 )
 
 _CONSECUTIVE_INNER_LOOPS = (
@@ -77,6 +74,21 @@ class Frame(msgspec.Struct, kw_only=True):
     ended: bool = False
     was_left: bool = False  # The script has ended the loop early, so its remaining items must not be used.
     at_first_item: RandomState | None = None  # If other code ran after the iterator was created. A sampler draws here.
+    length: int | None = None
+    encloses_loops: bool = False
+    fetches_ahead: bool = False  # A framework has fetched the latest item, but has not trained on it yet.
+    continues_stream: bool = False  # The previous loop over the same stream was left early.
+    is_converted: bool = False  # `started` is an estimate, because the epoch began at another world size.
+
+    @property
+    def consumed(self) -> int:
+        """The number of items that have been used for training."""
+        return max(0, self.started - self.fetches_ahead)
+
+    @property
+    def is_inside_epoch(self) -> bool:
+        """Whether a resume must continue in the middle of the iterable."""
+        return not self.ended and bool(self.consumed or self.samples_before or self.continues_stream)
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -95,14 +107,21 @@ class Loop:
     frame: Frame
     order: DataOrder
     replay: bool  # Whether a resume must load the consumed batches again.
+    resizable: Resizable = False
+    before_fetch: Any = None  # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
+    is_exhausted: bool = False
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
-    total: int | None = None
     fetched: int = 0  # The number of items that this process has requested.
     prefetching: AccelerateIterator | None = None  # The iterator, if Accelerate has prepared the loader.
     batches: LoaderIterator | None = None  # The iterator, if it saves the generators of worker processes.
     at_iteration: _Moment | None = None  # Before the body of the current iteration.
     inner_loops: list[_Moment | None] = dataclasses.field(default_factory=list)
     """For each inner loop that started in the current iteration, the state at the time it exited."""
+
+    @property
+    def total(self) -> int | None:
+        """The number of iterations, if it is known."""
+        return self.frame.length
 
     @property
     def remaining(self) -> int | None:
@@ -137,6 +156,7 @@ class Loops:
         self._has_raised = False  # Whether a loop has raised an exception since the latest iteration started.
         self._histories = Histories()
         self._loaders = WorkerLoaders({}, self._warn)
+        self._transfer = PositionTransfer(coordinator, self._open, self._warn)
         self.group = coordinator.group
         self.report = coordinator.group.report
         self.report_difference = coordinator.report_difference
@@ -199,7 +219,7 @@ class Loops:
         self._saved = None
         self._coordinator.end_training()
 
-    def run(self, iterable: Iterable[Any], *, replay: bool = False) -> Iterator[Any]:
+    def run(self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
         siblings = self._siblings(depth)
@@ -211,7 +231,7 @@ class Loops:
             self._return_to(siblings[ordinal])
             self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
             return
-        loop = self.enter(iterable, replay=replay)
+        loop = self.enter(iterable, replay=replay, resizable=resizable)
         try:
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
@@ -228,13 +248,15 @@ class Loops:
         finally:
             self.leave(loop)
 
-    def enter(self, iterable: Iterable[Any], *, replay: bool = False) -> Loop:
+    def enter(self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False) -> Loop:
         """Start a loop inside the open ones. If the saved state was taken in this loop, restore it."""
         depth = len(self._open)
         siblings = self._siblings(depth)
         context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
         order = DataOrder(context, iterable, self._open[-1].order if depth else None, len(siblings))
-        loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay)
+        loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay, resizable)
+        if depth:
+            self._open[-1].frame.encloses_loops = True
         if self.guard.replay is not None:
             order.digest.keep_indices()
         siblings.append(None)
@@ -244,7 +266,7 @@ class Loops:
                 self._coordinator.set_looping(looping=True)
             self._check_iterable(loop)
             with self._coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
-                loop.iterator, loop.total = self._create_iterator(loop, depth)
+                loop.iterator, loop.frame.length = self._create_iterator(loop, depth)
         except BaseException:
             self.leave(loop)
             raise
@@ -252,8 +274,10 @@ class Loops:
 
     def advance(self, loop: Loop, *, encloses_loops: bool) -> Any:
         """Start the next iteration and return its item, or ``END``. ``encloses_loops`` is true if it may do so."""
+        self._transfer.before_fetch(loop)
         if (item := self._next(loop)) is END:
-            loop.order.check_exhausted(loop.frame.started, loop.total)
+            loop.is_exhausted = True
+            loop.order.check_exhausted(loop.frame.started, None if loop.frame.is_converted else loop.total)
             return END
         loop.frame.started += 1
         if self._saved is not None:
@@ -288,7 +312,7 @@ class Loops:
             self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
         )
         self._coordinator.step_completed(
-            self._locate, first=first, resumable=resumable and self._can_return(), is_later_epoch=earlier_epochs > 0
+            self._locate, first=first, resumable=resumable and self._can_save(), is_later_epoch=earlier_epochs > 0
         )
 
     def start_step(self) -> None:
@@ -328,6 +352,7 @@ class Loops:
                 with suppress(torch.AcceleratorError):
                     self._siblings(depth)[loop.frame.ordinal] = self._moment()
                     loop.order.end(loop.frame.started, loop.total)
+            self._transfer.loop_left(loop)
             del self._open[depth:]
             if not depth:
                 self._coordinator.set_looping(looping=False)
@@ -339,9 +364,14 @@ class Loops:
             Restorer(self._items, self._saved).restore(names)
         return self._saved is not None
 
-    def can_continue(self, iterable: object, *, has_other_batch_size: bool = False) -> bool:
-        """Return whether a loop over ``iterable`` would continue at the saved sample, even after a resize."""
-        if self._saved is None or not (self._saved.resized or has_other_batch_size):
+    @property
+    def is_resized(self) -> bool:
+        """Whether the loops are returning to a position that was saved at another world size."""
+        return self._saved is not None and self._saved.resized
+
+    def can_change_batch_size(self, iterable: object) -> bool:
+        """Return whether a loop over ``iterable`` would continue at the saved sample with another batch size."""
+        if self._saved is None:
             return True
         target = self._target.frames[-1]
         return not target.started or bool(target.samples_per_step and _samples_per_step(iterable))
@@ -351,9 +381,10 @@ class Loops:
         return all(outer.at_iteration is not None for outer in self._open[:-1])
 
     def _can_resume_before_first_item(self, loop: Loop) -> bool:
-        # Until a stream has produced an item, its position may still be the end of the previous epoch.
-        has_stale_position = skipping.saves_position(loop.iterable) and not skipping.is_indexed(loop.iterable)
-        return not has_stale_position and self._can_return()
+        return not is_stateful_stream(loop.iterable) and self._can_return()
+
+    def _can_save(self) -> bool:
+        return self._can_return() and self._transfer.can_save(self._open[-1])
 
     def _siblings(self, depth: int) -> list[_Moment | None]:
         return self._open[depth - 1].inner_loops if depth else []
@@ -361,6 +392,8 @@ class Loops:
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
         iterations = self.skipped_steps.enter_loop([one.frame.ordinal for one in self._open])
+        if not loop.frame.started and self._saved is None:
+            self._coordinator.offer_resize(self._locate, resumable=self._can_save())
         if loop.frame.started and iterations["has_steps"] and not iterations["has_inner_loop"]:
             self.skipped_steps.warn_if_none_runs(loop.remaining)
         elif not loop.frame.started and iterations["has_steps"]:
@@ -408,6 +441,7 @@ class Loops:
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
+            continues_stream=self._transfer.is_unfinished(iterable),
             samples_per_step=_samples_per_step(iterable),
         )
 
@@ -424,14 +458,19 @@ class Loops:
         frame.started = target.started if innermost else target.started - 1
         frame.at_first_item = target.at_first_item
         frame.was_left = target.was_left
+        frame.encloses_loops = target.encloses_loops or not innermost
+        frame.is_converted = target.is_converted
+        self._transfer.require_saved_size(loop, target, saved)
         comparing = self._check_data(loop, target) if innermost and not target.ended else nullcontext()
         if frame.samples_per_step and target.samples_per_step:
             source = self._redistribute(loop, source, target)
-        elif saved.resized and frame.started and not isinstance(source, Sequence):
-            self._warn(loop.iterable, _NOT_REDISTRIBUTED)
+        elif saved.resized:
+            self._transfer.convert(loop, target, saved)
         iterator: Iterator[Any] = iter(())
         if not target.ended or isinstance(source, Sequence):
-            position = self._values["iterable"] if innermost and not saved.resized else None
+            position = None
+            if innermost:
+                position = self._transfer.position_to_load(loop, target, self._values, resized=saved.resized)
             resume = _Resume(position, self._saved_loader(loop, depth), self._saved_prefetching(loop, depth))
             with comparing:
                 iterator = self._start(loop, source, resume)
@@ -607,6 +646,8 @@ class Loops:
         self._coordinator.optimizer_steps.restored(self._items, inside_accumulation=saved.header.inside_accumulation)
         self._saved = None
         saved.close()
+        if saved.resized and not self.is_skipped:
+            self._transfer.warn_about_items({name: self._items.values.get(name) for name in names - iterated})
         is_adjusted = saved.resized and self._options.on_resize is not None
         if not self.is_skipped and not is_adjusted:
             self._changes.optimizers_restored(self._items, self._values.get("script"))
@@ -624,7 +665,10 @@ class Loops:
         """
         assert self._saved is not None
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}), early=True)
-        Restorer(self._items, self._saved).restore(self._saved.description.items.keys() - {LOOPS}, ignore_errors=True)
+        names = self._saved.description.items.keys() - {LOOPS}
+        if self._saved.resized or self._values["iterable"] is None:
+            names -= set(self._values.get("iterable_names", ()))  # Its loop decides whether the position is valid.
+        Restorer(self._items, self._saved).restore(names, ignore_errors=True)
 
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""
@@ -660,7 +704,6 @@ class Loops:
     def _locate(self, *, collective: bool = True) -> tuple[bytes, Any]:
         frames = [loop.frame for loop in self._open]
         position = Position(frames, random_state.capture(self._device), _torch_compat.has_rng_tracker())
-        innermost = self._open[-1].iterable
         active = [None if loop.frame.ended else loop.batches for loop in self._open]
         values = {
             "loaders": [None if batches is None else batches.state_dict() for batches in active],
@@ -672,7 +715,7 @@ class Loops:
             "script": self._changes.record(self._items),
             "skips": self.skipped_steps.state_dict(),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
-            "iterable": innermost.state_dict() if skipping.saves_position(innermost) else None,
+            **self._transfer.save(self._items.values, collective=collective),
         }
         return msgpack_codec.encode(position), values
 

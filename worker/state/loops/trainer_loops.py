@@ -10,6 +10,7 @@ from typing import Any
 from reknit.runtime.errors import UsageError
 
 from .nested_loops import END, Loop, Loops
+from .resizability import Resizable, check_declaration
 
 
 class TrainerLoops:
@@ -33,9 +34,13 @@ class TrainerLoops:
     Args:
         loops: The loops of a ``State`` to which all items have been assigned, after the start of the training.
         on_close: Called once, when the training has ended.
+        resizable: The declaration for the training loader. See :meth:`reknit.State.loop`.
     """
 
-    def __init__(self, loops: Loops, on_close: Callable[[], None]) -> None:
+    def __init__(self, loops: Loops, on_close: Callable[[], None], resizable: Resizable = False) -> None:
+        self._resizable = resizable
+        self.is_resized = loops.is_resized
+        """Whether the training resumes from a state that was saved at another world size."""
         self._on_close = on_close
         self._is_closed = False
         self.is_skipped = loops.is_skipped
@@ -79,20 +84,30 @@ class TrainerLoops:
         self._loops.mark_first_item(self._batches)
 
     def open_batches(
-        self, loader: Iterable[Any], *, replay: bool = False, has_other_batch_size: bool = False
+        self,
+        loader: Iterable[Any],
+        *,
+        replay: bool = False,
+        has_other_batch_size: bool = False,
+        fetches_ahead: bool = False,
     ) -> Iterator[Any]:
         """Return an iterator over the rest of the epoch. On a resume, also restore all items and the generators.
 
+        ``fetches_ahead`` states that the framework holds one unused batch, which it must discard after a resize.
+
         Raises:
-            UsageError: If the world size or the batch size has changed, and the epoch cannot be redistributed.
+            UsageError: If the batch size has changed, and the epoch cannot be redistributed.
         """
-        if not self._loops.can_continue(loader, has_other_batch_size=has_other_batch_size):
+        check_declaration(loader, self._resizable)
+        # After a resize, the loop itself transfers the position or requests the previous size.
+        if has_other_batch_size and not self.is_resized and not self._loops.can_change_batch_size(loader):
             raise UsageError(
-                "the world size or the batch size has changed, but the order of this loader's samples may depend on "
-                "them, so training cannot continue at the right sample",
-                hint="resume with the previous sizes; no state was lost",
+                "the batch size has changed, but the order of this loader's samples may depend on "
+                "it, so training cannot continue at the right sample",
+                hint="resume with the previous batch size; no state was lost",
             )
-        self._batches = self._loops.enter(loader, replay=replay)
+        self._batches = self._loops.enter(loader, replay=replay, resizable=self._resizable)
+        self._batches.frame.fetches_ahead = fetches_ahead
         return _until_end(functools.partial(self._loops.advance, self._batches, encloses_loops=False))
 
     def step_completed(self, *, irregular: bool = False) -> None:

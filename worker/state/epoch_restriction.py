@@ -1,0 +1,65 @@
+"""Keeps the world size while a loop cannot transfer its position. See docs/design/resizing.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+from collections.abc import Callable
+
+from reknit.events import UsableSizes
+from reknit.worker.process import agent_channel, usable_sizes
+
+from .agent_inbox import AgentInbox
+from .group import Group
+from .schedule import Measurements, ResizeWindow, allows_deferred_resize
+
+_SOURCE = "data position"
+_REASON = (
+    "the position in its data cannot be transferred to another world size until the epoch ends (pass resizable=True "
+    'to state.loop() or attach() if the loader\'s state_dict() is valid at any size, or resizable="approximate" to '
+    "accept repeated or missed samples)"
+)
+
+
+class EpochRestriction:
+    """The restriction of a job to its current world size. All ranks call its methods with equal arguments.
+
+    Attributes:
+        window: Returns when the open loops of this rank allow a resize.
+        is_active: Whether the world size is restricted.
+        is_resizing: Whether the ranks are stopping for a resize that was deferred.
+    """
+
+    def __init__(self, group: Group, agent: socket.socket, inbox: AgentInbox) -> None:
+        self._group = group
+        self._agent = agent
+        self._inbox = inbox
+        self.window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
+        self.is_active = False
+        self.is_resizing = False
+
+    def require(self, world_size: int) -> None:
+        """Restrict the job to one world size. If the current size differs, this method does not return."""
+        usable_sizes.report(_SOURCE, UsableSizes((world_size,), _REASON, temporary=True), world_size=self._group.size)
+        self.is_active = True
+
+    def advance(self, measured: Measurements) -> Measurements:
+        """Update the restriction at a coordination point. If a deferred resize is possible there, request a stop."""
+        if self.is_active and allows_deferred_resize(measured):
+            self._lift()
+            self.is_resizing = True
+            if self._group.rank == 0:
+                agent_channel.send(self._agent, agent_channel.ResizeAllowed())
+                self._inbox.wait_for_stop()
+            return dataclasses.replace(measured, stop_requested=True)
+        if measured.resize_window != ResizeWindow.ALWAYS:
+            self.require(self._group.size)
+            if measured.resize_deferred:
+                self._group.report_once(f"the job keeps world size {self._group.size}, because {_REASON}")
+        elif self.is_active:
+            self._lift()
+        return measured
+
+    def _lift(self) -> None:
+        usable_sizes.report(_SOURCE, None, world_size=self._group.size)
+        self.is_active = False

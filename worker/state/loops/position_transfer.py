@@ -1,0 +1,170 @@
+"""Applies the rules of ``resizability.py`` to the open loops, when they are saved and when they resume."""
+
+from __future__ import annotations
+
+import copy
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+
+from reknit.runtime.errors import UsageError
+from reknit.worker.state.schedule import ResizeWindow
+from reknit.worker.state.verification.step_digests import of_value
+
+from . import resizability, skipping
+from .resizability import Transfer
+
+if TYPE_CHECKING:
+    from reknit.worker.state.coordinator import Coordinator
+    from reknit.worker.state.saved import SavedState
+
+    from .nested_loops import Frame, Loop
+
+_EXACT_FLOATS = 2**53  # The ranks reduce numbers as float64.
+
+_ESTIMATED = 'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
+_COUNTED = (
+    "it continues after the same number of items at the new world size, which repeats or omits samples if the items "
+    "are divided among the ranks"
+)
+
+
+class PositionTransfer:
+    """Transfers the positions of loops to another world size, or keeps the job at its size.
+
+    Args:
+        coordinator: Reports the restriction.
+        loops: A live view of the open loops, outermost first.
+        warn: Called with an iterable and the reason why it may not resume exactly.
+    """
+
+    def __init__(self, coordinator: Coordinator, loops: Sequence[Loop], warn: Callable[[object, str], None]) -> None:
+        self._group = coordinator.group
+        self._restriction = coordinator.epoch_restriction
+        self._restriction.window = self._window
+        self._loops = loops
+        self._warn = warn
+        self._unfinished: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+    def is_unfinished(self, iterable: object) -> bool:
+        """Return whether the previous loop over a stream was left early, so that the next one may continue there."""
+        return id(iterable) in self._unfinished
+
+    def loop_left(self, loop: Loop) -> None:
+        """Record whether a loop has reached the end of its stream."""
+        if loop.is_exhausted or loop.remaining == 0:
+            self._unfinished.pop(id(loop.iterable), None)
+        elif loop.frame.consumed and resizability.is_stateful_stream(loop.iterable):
+            with suppress(TypeError):  # A class with `__slots__` may not support weak references.
+                self._unfinished[id(loop.iterable)] = loop.iterable
+
+    def before_fetch(self, loop: Loop) -> None:
+        """Keep the position before a batch that is fetched ahead, because a resize discards that batch."""
+        if loop.frame.fetches_ahead and loop.resizable is True:
+            loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
+
+    def can_save(self, loop: Loop) -> bool:
+        """Return false while the position of a resizable stream may still be the end of its previous epoch."""
+        return loop.resizable is not True or loop.frame.consumed > 0 or loop.total == 1
+
+    def save(self, declared: Mapping[str, Any], *, collective: bool) -> dict[str, Any]:
+        """Return the saved values that describe the iterable of the innermost loop."""
+        loop = self._loops[-1]
+        if not skipping.saves_position(loop.iterable):
+            return {"iterable": None}
+        names = [name for name, item in declared.items() if item is loop.iterable]
+        if self._restriction.is_resizing and not loop.frame.started and resizability.is_stateful_stream(loop.iterable):
+            return {"iterable": None, "iterable_names": names}
+        position = loop.iterable.state_dict()
+        if collective and loop.resizable is True and not loop.frame.ended:
+            self._check_equal(loop, position)
+        return {"iterable": position, "iterable_names": names, "before_fetch": loop.before_fetch}
+
+    def require_saved_size(self, loop: Loop, target: Frame, saved: SavedState) -> None:
+        """End this attempt if a saved loop cannot continue at the current world size. This is collective."""
+        is_possible = not target.is_inside_epoch or _transfer(loop, target) is not Transfer.NONE
+        if not self._group.is_true_on_all(is_possible):
+            self._restriction.require(saved.world_size)
+
+    def convert(self, loop: Loop, target: Frame, saved: SavedState) -> None:
+        """Convert the number of started iterations after a resize, for a loop that is not redistributed."""
+        frame = loop.frame
+        if target.fetches_ahead:
+            frame.started = target.consumed
+        if not frame.started or target.ended:
+            return
+        transfer = _transfer(loop, target)
+        lengths = target.length, skipping.length(loop.iterable)
+        if transfer is Transfer.COUNT:
+            # The end of the outermost range may change, because a resume can extend a run.
+            is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
+            has_other_length = target.length not in (None, lengths[1]) and not is_extensible
+            is_changed = has_other_length or frame.fingerprint != target.fingerprint
+            if is_changed or not resizability.is_enumeration(loop.iterable):
+                self._warn(loop.iterable, _COUNTED)
+            return
+        world_sizes = saved.world_size, self._group.size
+        frame.started = resizability.convert_count(frame.started, lengths=lengths, world_sizes=world_sizes)
+        frame.is_converted = True
+        if transfer is Transfer.ESTIMATE:
+            self._warn(loop.iterable, _ESTIMATED)
+
+    def position_to_load(self, loop: Loop, target: Frame, values: Mapping[str, Any], *, resized: bool) -> Any:
+        """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any. This is collective."""
+        position = values["iterable"]
+        if resized and target.is_inside_epoch and _transfer(loop, target) is Transfer.STATE_DICT:
+            position = values.get("before_fetch") if target.fetches_ahead else position
+            if position is None:
+                raise UsageError(
+                    f"the saved state has no position of the {type(loop.iterable).__name__} that is valid at another "
+                    "world size; no state was lost",
+                    hint="resume once at the previous world size with resizable=True",
+                )
+            self._check_equal(loop, position)  # The declaration may be newer than the saved state.
+        elif resized:
+            position = None
+        if position is None and not target.is_inside_epoch and resizability.is_stateful_stream(loop.iterable):
+            self._group.report(
+                f"the {type(loop.iterable).__name__} starts a new epoch without load_state_dict(), so only its integer "
+                "attributes and generators were restored"
+            )
+        return position
+
+    def warn_about_items(self, items: Mapping[str, Any]) -> None:
+        """After a resize, warn about declared streams that no open loop iterates over."""
+        for name, item in items.items():
+            if isinstance(item, Iterable) and not isinstance(item, nn.Module) and resizability.is_stateful_stream(item):
+                self._group.report_once(
+                    f"warning: {name} has loaded a position that one rank saved at another world size; unless that "
+                    "position is valid at any size, samples may be repeated or omitted"
+                )
+
+    def _window(self) -> ResizeWindow:
+        restricting = [loop.frame for loop in self._loops if _transfer(loop, loop.frame) is Transfer.NONE]
+        if any(frame.is_inside_epoch for frame in restricting):
+            return ResizeWindow.LATER
+        return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
+
+    def _check_equal(self, loop: Loop, position: Any) -> None:
+        digest = of_value(position) % _EXACT_FLOATS
+        highest, negated_lowest = self._group.maximum([digest, -digest])
+        if highest != -negated_lowest:
+            raise UsageError(
+                f"resizable=True declares that the state_dict() of the {type(loop.iterable).__name__} is valid at any "
+                "world size, but it differs between the ranks",
+                hint="return a global position that is equal on all ranks; otherwise, remove resizable=True to resize "
+                'only between epochs, or pass resizable="approximate" to accept repeated or missed samples',
+            )
+
+
+def _transfer(loop: Loop, saved: Frame) -> Transfer:
+    return resizability.choose_transfer(
+        loop.iterable,
+        loop.resizable,
+        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step),
+        has_dataset=loop.order.has_dataset,
+        encloses_loops=loop.frame.encloses_loops,
+    )

@@ -1,0 +1,89 @@
+"""Determines how the position of a loop is transferred to another world size. See docs/design/resizing.md."""
+
+from __future__ import annotations
+
+import enum
+import itertools
+import sys
+from collections.abc import Mapping, MappingView, Sequence
+from typing import Any, Literal
+
+import numpy as np
+import torch
+
+from reknit.runtime.errors import UsageError
+
+from . import skipping
+
+Resizable = bool | Literal["approximate"]
+"""The values of the argument ``resizable``."""
+
+
+class Transfer(enum.Enum):
+    """The ways in which a loop continues at another world size."""
+
+    COUNT = enum.auto()  # The number of iterations is kept, as for epochs and steps.
+    SAMPLES = enum.auto()  # The rest of the epoch is redistributed.
+    STATE_DICT = enum.auto()  # The iterable loads its own position.
+    ESTIMATE = enum.auto()  # Each rank skips about the same fraction of its new share.
+    NONE = enum.auto()  # The world size can change only between epochs.
+
+
+def check_argument(resizable: object) -> None:
+    """Raise ``UsageError`` unless the argument is a valid value of ``resizable``."""
+    if not isinstance(resizable, bool) and resizable != "approximate":
+        raise UsageError(f'resizable must be True, False or "approximate", not {resizable!r}')
+
+
+def check_declaration(iterable: object, resizable: Resizable) -> None:
+    """Raise ``UsageError`` if an iterable cannot have the declared property."""
+    check_argument(resizable)
+    if resizable is True and not skipping.saves_position(iterable):
+        raise UsageError(
+            f"resizable=True declares that the state_dict() of the {type(iterable).__name__} is valid at any world "
+            "size, but that object has no usable state_dict() and load_state_dict()",
+            hint="give both methods to the loader itself, and not only to its dataset, or remove resizable=True; a "
+            "range, a loader with a DistributedSampler and a stream that rank 0 dispatches need no declaration",
+        )
+
+
+def choose_transfer(
+    iterable: object, resizable: Resizable, *, is_redistributable: bool, has_dataset: bool, encloses_loops: bool
+) -> Transfer:
+    """Return how a loop over ``iterable`` continues at another world size."""
+    if resizable is True and not encloses_loops:  # Only the innermost loop saves a `state_dict()`.
+        return Transfer.STATE_DICT
+    if is_redistributable:
+        return Transfer.SAMPLES
+    reads_data = has_dataset or skipping.saves_position(iterable)
+    if not reads_data and (encloses_loops or is_enumeration(iterable)):
+        return Transfer.COUNT
+    return Transfer.ESTIMATE if resizable == "approximate" else Transfer.NONE
+
+
+def is_enumeration(iterable: Any) -> bool:
+    """Return whether an iterable is a counter or a container, which may be wrapped in a progress bar."""
+    if isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ())):
+        iterable = iterable.iterable
+    containers = Sequence, Mapping, MappingView, np.ndarray, torch.Tensor
+    return isinstance(iterable, (itertools.count, itertools.repeat, *containers))
+
+
+def is_stateful_stream(iterable: object) -> bool:
+    """Return whether an iterable is a stream that saves its position.
+
+    Until such a stream has produced an item, its position may still be the end of the previous epoch.
+    """
+    return skipping.saves_position(iterable) and not skipping.is_indexed(iterable)
+
+
+def convert_count(count: int, *, lengths: tuple[int | None, int | None], world_sizes: tuple[int, int]) -> int:
+    """Return the number of items that covers the same fraction of an epoch after a resize, rounded up.
+
+    Each pair has the previous value first. Without lengths, the size of an item is assumed to be unchanged.
+    """
+    old_length, new_length = lengths
+    if old_length and new_length:
+        return -(-count * new_length // old_length)
+    old_size, new_size = world_sizes
+    return -(-count * old_size // new_size)
