@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import enum
+import gc
 import itertools
 import sys
-from collections.abc import Mapping, MappingView, Sequence
+from collections.abc import Iterator, Mapping, MappingView, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -17,6 +18,10 @@ from . import skipping
 
 Resizable = bool | Literal["approximate"]
 """The values of the argument ``resizable``."""
+
+_COUNTERS = (itertools.count, itertools.repeat, type(iter(range(0))))
+_CONTAINERS = (Sequence, Mapping, MappingView, np.ndarray, torch.Tensor)
+_ADAPTERS = (itertools.takewhile, itertools.islice, enumerate)
 
 
 class Transfer(enum.Enum):
@@ -62,11 +67,12 @@ def choose_transfer(
 
 
 def is_enumeration(iterable: Any) -> bool:
-    """Return whether an iterable is a counter or a container, which may be wrapped in a progress bar."""
+    """Return whether an iterable is a counter or a container, possibly inside a progress bar or an adapter."""
     if isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ())):
         iterable = iterable.iterable
-    containers = Sequence, Mapping, MappingView, np.ndarray, torch.Tensor
-    return isinstance(iterable, (itertools.count, itertools.repeat, *containers))
+    if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
+        return any(isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable))
+    return isinstance(iterable, _COUNTERS + _CONTAINERS)
 
 
 def is_stateful_stream(iterable: object) -> bool:
