@@ -302,7 +302,7 @@ class TrainerHandle:
 
     def __init__(self, state: State | None, caller: str, *, resizable: Resizable = False) -> None:
         check_argument(resizable)
-        self._resizable = resizable
+        self.resizable = resizable
         if not isinstance(state, State | None):
             raise UsageError(
                 f"the second argument of {caller} must be a reknit.State, not a {type(state).__name__}",
@@ -332,7 +332,7 @@ class TrainerHandle:
             UsageError: If the script has declared one of the names itself, or if another training is running.
         """
         self.declare(**items)
-        return self._runner.trainer_loops(self._resizable)
+        return self._runner.trainer_loops(self.resizable)
 
     def declare(self, **items: Any) -> None:
         """Add or replace objects of the framework, which may happen after :meth:`start` but before the first step.
