@@ -16,6 +16,7 @@ from reknit.events import (
     AgentLeft,
     DrainRequested,
     Event,
+    GrowthDeferred,
     JobFinished,
     JobInexact,
     JobScaled,
@@ -40,7 +41,7 @@ from reknit.service_runner.reducer_types import (
     not_yet_requested,
 )
 
-from . import missing_nodes, remediation, restart_mode, runs, tracing
+from . import growth, missing_nodes, remediation, restart_mode, runs, tracing
 from .admission import (
     JOIN_SYNC_WINDOW,
     JOIN_WINDOW,
@@ -184,6 +185,7 @@ def _apply_heartbeats(state: MembershipState) -> MembershipState:
 
 def _apply_event(state: MembershipState, event: Event, input_: ReducerInput) -> Decision[MembershipState]:
     log_state = restart_mode.apply(apply_event(state.log_state, event, input_.seq, input_.at), event)
+    log_state = growth.apply(state.log_state, log_state, event, max(input_.at, log_state.clock))
     requests = runs.apply(state.runs, log_state, event, input_.seq, input_.at)
     if requests is not state.runs:
         state = dataclasses.replace(state, runs=requests)
@@ -237,7 +239,11 @@ def _update_restart_mode_timers(state: MembershipState, now: float) -> Membershi
 def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
     publications = _node_events(state, now)
-    if (targets := propose_targets(state)) is not None:
+    targets = propose_targets(state)
+    deferred = None if targets is None else growth.deferral_of_targets(log_state, targets, now + state.local.ahead)
+    if deferred is not None and deferred != log_state.growth.announced:
+        publications.append(_deferral_event(state, deferred))
+    if targets is not None and deferred is None:
         # The agents must know their new sizes before ranks are assigned.
         return _request_publications(state, [*publications, _targets_event(state, targets)], now, targets.reason)
     match proposal := restart_mode.propose(state, now):
@@ -248,6 +254,8 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
             return _request_publications(
                 state, [*publications, Publication(proposal, id=name)], now, "a resize is planned"
             )
+        case GrowthDeferred() if deferred is None:
+            publications.append(_deferral_event(state, proposal))
         case WorkerFailed():
             name = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
             publications.append(Publication(proposal, id=name))
@@ -257,6 +265,11 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
             publications.append(Publication(proposal, id=ident, expect_last=log_state.world_seq))
             return _request_publications(state, publications, now, proposal.reason)
     return _request_publications(state, publications, now, "")
+
+
+def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:
+    number = state.log_state.growth.announcements
+    return Publication(deferred, id=f"deferred/{state.job}/{deferred.generation}/{number}")
 
 
 def _node_events(state: MembershipState, now: float) -> list[Publication]:

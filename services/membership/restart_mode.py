@@ -25,6 +25,7 @@ from reknit.events import (
     AgentLeft,
     Event,
     Evidence,
+    GrowthDeferred,
     HistoryChanged,
     JobFinished,
     Member,
@@ -42,7 +43,7 @@ from reknit.events import (
 from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
 
-from . import health, missing_nodes, quarantine, requested_restarts, resize_plan, rollbacks
+from . import growth, health, missing_nodes, quarantine, requested_restarts, resize_plan, rollbacks
 from .admission import quarantined_nodes
 from .failure_series import FailureSeries
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
@@ -54,7 +55,7 @@ from .topology import natural_sort_key
 
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
-Proposal = WorldChanged | WorkerFailed | JobFinished | ResizePlanned
+Proposal = WorldChanged | WorkerFailed | JobFinished | ResizePlanned | GrowthDeferred
 
 
 # ----------------------------------------------------------------------------------------------------- the event log
@@ -305,6 +306,11 @@ def available_nodes(log_state: LogState, local: LocalObservations, now: float) -
     healthy_nodes = [node for node in live_nodes(log_state, local, now) if node not in excluded]
     if len(healthy_nodes) < log_state.spec.min_nodes:
         return ready
+    if withheld := growth.withheld_nodes(log_state):
+        established = [node for node in healthy_nodes if node not in withheld]
+        has_snapshot = withheld.isdisjoint(missing_nodes.snapshot_holders(log_state, local, established))
+        if has_snapshot and len(established) >= log_state.spec.min_nodes:
+            ready = [report for report in ready if report.node not in withheld]
     return [report for report in ready if report.node not in excluded]
 
 
@@ -393,6 +399,9 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     assert log_state.spec is not None
     nodes = {member.node for member in attempt.members}
     waiting = [report for report in available_nodes(log_state, local, now) if report.node not in nodes]
+    deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], now + local.ahead)
+    if deferred is not None and len(nodes) < _max_nodes(log_state):
+        return None if deferred == log_state.growth.announced else deferred
     joining = waiting[0] if waiting and len(nodes) < _max_nodes(log_state) else None
     if plan.layout or plan.requests or (joining is not None and joining.depends_on_rank):
         counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, local, now))
@@ -466,6 +475,7 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
         # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
         # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
         returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
+        returning -= growth.withheld_nodes(log_state)
         returning |= usable & missing_nodes.snapshot_holders(log_state, local, [report.node for report in nodes])
         if returning & unchecked or (returning - {report.node for report in ready} and waited < RETURN_TIMEOUT):
             return None

@@ -17,6 +17,7 @@ from reknit.events import (
     Alert,
     Content,
     Evidence,
+    GrowthDeferred,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -112,6 +113,33 @@ class Attempt:
         """Return the rank of a process, or ``None`` if it is not part of this attempt."""
         ranks = (rank for rank, m in enumerate(self.members) if (m.worker, m.incarnation) == (worker, incarnation))
         return next(ranks, None)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Growth:
+    """What the resizes of a run have cost. Times are on the broker's clock. See ``growth.py``."""
+
+    reports_steps: bool = False  # Whether the script uses `reknit.State`.
+    setup_seconds: float = 0.0  # The latest measurement of the time from the start of the ranks until they train.
+    has_grown: bool = False  # Whether any restart has admitted a node.
+    backoff: float = 0.0  # The seconds of backoff that remained when the previous attempt ended.
+    new_nodes: frozenset[str] = frozenset()  # The nodes that were admitted since the backoff last expired.
+    is_flapping: bool = False  # Whether such a node has left.
+    requested: frozenset[str] = frozenset()  # The nodes that were waiting when a user ran `reknit scale`.
+    # The remaining fields describe the latest attempt.
+    downtime: float | None = None  # The seconds without training before its start, if they count toward the backoff.
+    has_stepped: bool = False
+    stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
+    has_waited: bool = False  # Whether the job has since waited for missing nodes or for a retry.
+    departed: frozenset[str] = frozenset()  # Its nodes that have left or were lost, even if they have returned.
+    arrivals: tuple[float, float] | None = None  # The first and the latest time of a series of arrivals.
+    announced: GrowthDeferred | None = None
+    announcements: int = 0
+
+    @property
+    def awaits_first_step(self) -> bool:
+        """Whether the latest attempt is known to be in its setup."""
+        return self.reports_steps and not self.has_stepped
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -327,6 +355,7 @@ class LogState:
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
     attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used in restart mode.
+    growth: Growth = dataclasses.field(default_factory=Growth)  # Only used in restart mode.
     over: JobFinished | None = None
     terms: Terms | None = None  # Run configuration of the first accepted worker, which all others must match.
     content: Content = dataclasses.field(default_factory=Content)

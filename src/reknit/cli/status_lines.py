@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from reknit.leases import progress as leases
@@ -37,7 +38,7 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""
         lines.append(("members", f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}"))
-    lines += _standby_lines(report) + _gradient_lines(report)
+    lines += _growth_lines(report) + _standby_lines(report) + _gradient_lines(report)
     if report["checkpoint"]["step"] >= 0:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
     if warning := report["checkpoint"]["warning"]:
@@ -53,6 +54,17 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
         lines.append(("expected", text))
     return lines
+
+
+def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the summary line that explains why the job has not restarted for new nodes yet."""
+    deferred = report["deferred_growth"]
+    if deferred is None:
+        return []
+    text = format_names(deferred["nodes"], 4)
+    if deferred["until"] is not None:
+        text += time.strftime(" until %T", time.localtime(deferred["until"]))
+    return [("waiting", f"{text}, because {deferred['reason']}")]
 
 
 def _standby_lines(report: dict[str, Any]) -> list[tuple[str, str]]:

@@ -299,6 +299,13 @@ class JobSettings:
     last_call: NonNegativeFloat = _setting(
         3.0, "Seconds to wait for more nodes after the minimum number has joined.", modes=BOTH
     )
+    grow_after: NonNegativeFloat = _setting(
+        4.0,
+        "Grow again only after training for this multiple of the time that recent resizes have cost. "
+        "With 0, new nodes wait only for --last-call.",
+        modes=RESTART,
+        metavar="FACTOR",
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -126,7 +126,7 @@ from .worker import (
     WorkerStuck,
     WorkerUnreachable,
 )
-from .world import ResizePlanned, TargetsSet, WorkerRefused, WorldChanged
+from .world import GrowthDeferred, ResizePlanned, TargetsSet, WorkerRefused, WorldChanged
 
 AnyHeartbeat: TypeAlias = WorkerHeartbeat | NodeHeartbeat | ServerHeartbeat
 

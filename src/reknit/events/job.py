@@ -63,6 +63,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     allow_dataset_change: bool = False  # Restart mode: resume although the length of the dataset has changed.
     require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
+    grow_after: float = 4.0  # Restart mode: the seconds of training before growth, per second that resizes have cost.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
     first_run: str = ""  # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.

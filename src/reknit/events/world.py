@@ -58,6 +58,16 @@ class ResizePlanned(Event, frozen=True, tag="world.planned"):
     ready: bool = False  # Whether all nodes are prepared, so that the ranks may stop.
 
 
+class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
+    """Reports that a job in restart mode keeps training at its current size, although further nodes are ready."""
+
+    run: str
+    generation: int  # That of the running attempt.
+    nodes: tuple[str, ...]
+    reason: str
+    until: float | None = None  # Unix time on the broker's clock, or None until the attempt has completed a step.
+
+
 class TargetsSet(Event, frozen=True, tag="world.targets"):
     """The membership service set the desired number of workers per node, without changing the membership.
 

@@ -11,6 +11,7 @@ from reknit.leases.progress import progress_of
 from reknit.runtime.formatting import format_count, format_time_of_day
 
 from .alerts import silenced_until
+from .nodes import deferred_growth
 from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
 from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
@@ -80,6 +81,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             | ({"state": "leasing"} if worker.state == "starting" and worker.worker in status.leases.nodes else {})
             for worker in _workers_with_liveness(status, now)
         ],
+        "deferred_growth": deferred_growth(status),
         "lost": dict(status.lost),
         "inexact": dict(status.inexact),
         "nodes": [

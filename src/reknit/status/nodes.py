@@ -124,7 +124,7 @@ def nodes(
 
         - `state`: `up`, `quarantined` (for flapping, repeated failures or a failed health check), `unresponsive` (no
           recent heartbeat) or `gone`.
-        - `reason`: Why the state is not `up`.
+        - `reason`: Why the state is not `up`, or why the node waits.
         - `standbys`: Whether its standby processes are `ready`, `preparing` or `off`, or None if that is unknown.
         - `workers`, `members`: The number of running workers, and of workers in the current generation.
         - `restarts`, `flaps`: The number of unexpected worker exits, and of times that the node rejoined.
@@ -134,6 +134,17 @@ def nodes(
         - `gone_at`: The Unix time at which the node left or was last seen, or 0 if it is not `gone`.
     """
     return [_node(status, node, now, wall, live) for _, node in sorted(status.nodes.items())]
+
+
+def deferred_growth(status: Status) -> dict[str, Any] | None:
+    """Return the `nodes` for which the running attempt has not restarted yet, the `reason`, and the time `until`."""
+    deferred = status.deferred_growth
+    if deferred is None or status.world is None or status.finished is not None:
+        return None
+    waiting = [name for name in deferred.nodes if name in status.nodes and status.nodes[name].up]
+    if not waiting or deferred.generation != status.world.generation:
+        return None
+    return {"nodes": waiting, "reason": deferred.reason, "until": deferred.until}
 
 
 def _node(status: Status, node: Node, now: float | None, wall: float | None, live: bool) -> dict[str, Any]:
@@ -158,6 +169,8 @@ def _node(status: Status, node: Node, now: float | None, wall: float | None, liv
         state, reason = "quarantined", f"its health check {node.unhealthy.error}"
     elif longest is not None:
         state, reason = "quarantined", longest.reason
+    elif (deferred := deferred_growth(status)) is not None and node.node in deferred["nodes"]:
+        reason = f"waiting, because {deferred['reason']}"
     return {
         "node": node.node,
         "host": node.host,

@@ -20,6 +20,7 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Event,
+    GrowthDeferred,
     HistoryChanged,
     HostsListed,
     JobFinished,
@@ -135,6 +136,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return _submitted(status, event, now)
         case JobScaled():
             return change(status, wanted=event.workers, lost={}, partitioned=frozenset())
+        case GrowthDeferred() if event.run == status.run:
+            return change(status, deferred_growth=event)
         case JobStopRequested():
             return change(status, stopping=event.reason or "stop requested")
         case JobInexact() if event.run == status.run:

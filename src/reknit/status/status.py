@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from reknit.events import (
     Alert,
     AlertSilenced,
+    GrowthDeferred,
     History,
     JobFinished,
     JobSubmitted,
@@ -187,6 +188,7 @@ class Status:
     reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
     hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
     wanted: int = 0
+    deferred_growth: GrowthDeferred | None = None  # Restart mode: the latest reason for which nodes had to wait.
     plan: ShardsPlanned | None = None
     leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
     committed: int = 0  # Number of committed steps, which is also the index of the next step.
