@@ -79,6 +79,7 @@ nav:
           - how-to/resume-with-state.md
           - how-to/state-recipes.md
           - how-to/several-trainings.md
+          - how-to/resize.md
           - how-to/roll-back.md
           - how-to/change-a-run.md
           - how-to/gpu-nodes.md
@@ -127,6 +128,7 @@ nav:
       - design/standby-processes.md
       - design/state.md
       - design/trainings.md
+      - design/resizing.md
       - design/rollback.md
       - design/data-order.md
       - design/transformers.md

@@ -20,6 +20,7 @@ from pathlib import Path
 import ray
 
 from reknit.config.home import Home
+from reknit.config.value_types import NodeRange, convert
 from reknit.security import authority, key_file
 
 
@@ -75,11 +76,12 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
     flags = [f"--job={args.job}", f"--nnodes={args.nnodes}", f"--nproc-per-node={args.gpus or args.cpus}"]
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
     flags += ["--rdzv-conf=join_timeout=0"]  # An actor may wait hours for its resources.
+    max_nodes = convert(args.nnodes, NodeRange).most
     # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the nodes' exit codes.
     pending, placed, codes = {}, set(), []
     while placed or not (codes or stop.is_set()):
         draining = draining_nodes()
-        while len(pending) < int(args.nnodes.rpartition(":")[2]) and not (codes or stop.is_set()):
+        while len(pending) < max_nodes and not (codes or stop.is_set()):
             arguments = [*flags, f"--node=ray-{secrets.token_hex(3)}", *args.run]
             actor = Node.options(num_cpus=args.cpus, num_gpus=args.gpus).remote(arguments, endpoint, secret)
             pending[actor.poll.remote(draining, stop=False)] = actor

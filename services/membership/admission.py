@@ -7,11 +7,13 @@ and the number of workers on each node.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from reknit.config import host_list
-from reknit.events import JobSubmitted, ListedHost, Member
+from reknit.events import JobSubmitted, ListedHost, Member, SizeLimits
+from reknit.run import sizes
 
 from . import topology
 from .observations import has_heartbeat_since, is_unresponsive
@@ -193,12 +195,13 @@ def _describe_awaited(spec: JobSubmitted, members: Collection[Member]) -> str:
     return f"{missing} more node{'s' if missing > 1 else ''} (minimum {spec.min_nodes}; {present})"
 
 
-def target_worker_counts(log_state: LogState) -> dict[str, int]:
+def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -> dict[str, int]:
     """Return the number of workers that each node should run; empty without a scale request or a host list.
 
     After a scale request, workers are distributed evenly over the nodes, within the limits of the host list. Otherwise
     each node runs the number of workers that the host list specifies. The result depends only on the event log, so that
-    two service instances never publish conflicting targets.
+    two service instances never publish conflicting targets. ``lift_temporary`` ignores the temporary restrictions of
+    the world size.
     """
     if log_state.spec is None or (log_state.scaled is None and not log_state.hosts):
         return {}
@@ -211,7 +214,28 @@ def target_worker_counts(log_state: LogState) -> dict[str, int]:
         for name, limit in capacities.items():
             own = log_state.nodes[name].capacity or limit
             capacities[name] = own if limit is None or own is None else min(limit, own)
-    return distribute_workers(log_state.scaled + log_state.spec.spares, capacities)
+    limits = sizes.in_effect(log_state.attempts.size_limits, log_state.clock)
+    if lift_temporary:
+        limits = sizes.without_temporary(limits)
+    return _distribute_usable(log_state.scaled + log_state.spec.spares, capacities, log_state.spec, limits)
+
+
+def _distribute_usable(
+    workers: int, capacities: Mapping[str, int | None], spec: JobSubmitted, limits: SizeLimits
+) -> dict[str, int]:
+    """Distribute the largest usable number of workers up to ``workers``, or else the smallest one above it."""
+    if not (spec.node_counts or limits.reports or limits.failed):
+        return distribute_workers(workers, capacities)
+    permitted = spec.node_counts or range(spec.min_nodes, len(capacities) + 1)
+    most_nodes = max((number for number in permitted if number <= len(capacities)), default=0)
+    eligible = dict(itertools.islice(capacities.items(), most_nodes))
+    largest = max(spec.max_nodes * spec.nproc_per_node, limits.fallback or 0)
+    for size in (*range(workers, 0, -1), *range(workers + 1, largest + 1)):
+        if sizes.is_usable(limits, size) and min(size, most_nodes) in permitted:
+            counts = distribute_workers(size, eligible)
+            if sum(counts.values()) == size:
+                return dict.fromkeys(capacities, 0) | counts
+    return distribute_workers(workers, capacities)
 
 
 # -------------------------------------------------------------------------------------------------------- The host list

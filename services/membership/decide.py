@@ -24,6 +24,7 @@ from reknit.events import (
     NodeQuarantined,
     ResizePlanned,
     ServerHeartbeat,
+    SizeLimited,
     TargetsSet,
     WorkerFailed,
     WorkerHeartbeat,
@@ -41,7 +42,7 @@ from reknit.service_runner.reducer_types import (
     not_yet_requested,
 )
 
-from . import growth, missing_nodes, remediation, restart_mode, runs, tracing
+from . import growth, missing_nodes, node_selection, remediation, restart_mode, runs, tracing
 from .admission import (
     JOIN_SYNC_WINDOW,
     JOIN_WINDOW,
@@ -229,7 +230,8 @@ def _update_restart_mode_timers(state: MembershipState, now: float) -> Membershi
         local = dataclasses.replace(local, outage_at=now)
     lacks_nodes = missing_nodes.awaited_nodes(log_state, local, now) is not None
     local = dataclasses.replace(local, missing_since=_since(local.missing_since, lacks_nodes, now))
-    enough_nodes = len(restart_mode.available_nodes(log_state, local, now)) >= log_state.spec.min_nodes
+    available = (report.node for report in restart_mode.available_nodes(log_state, local, now))
+    enough_nodes = node_selection.can_run(log_state, available, now + local.ahead)
     # The wait for further nodes starts after the previous attempt, however long a spare has been ready.
     could_start = enough_nodes and not running and not missing_nodes.is_waiting(log_state, local, now)
     local = dataclasses.replace(local, ready_since=_since(local.ready_since, could_start, now))
@@ -256,6 +258,9 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
             )
         case GrowthDeferred() if deferred is None:
             publications.append(_deferral_event(state, proposal))
+        case SizeLimited() if (attempt := log_state.attempts.latest) is not None:
+            name = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
+            publications.append(Publication(proposal, id=name))
         case WorkerFailed():
             name = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
             publications.append(Publication(proposal, id=name))

@@ -11,6 +11,7 @@ from reknit.events import Evidence
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.runtime.formatting import format_count, format_names
 
+from . import node_selection
 from .failure_detector import make_evidence
 from .observations import is_cut_off, node_is_gone
 from .state import Attempt, LocalObservations, LogState, node_key
@@ -54,7 +55,7 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
     return local.last_heartbeat - window.last_received > SUSPECT_AFTER
 
 
-def _usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
+def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the nodes that count toward the minimum of ``--nnodes``."""
     usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
     # An agent can send heartbeats although it never starts a process, for example if an import hangs.
@@ -98,6 +99,20 @@ def snapshot_holders(log_state: LogState, local: LocalObservations, present: Col
     return {node for node in attempt.nodes if needed.intersection(local.snapshot_parts.get(node, needed))}
 
 
+def snapshot_spares(
+    log_state: LogState, local: LocalObservations, selected: Collection[str], now: float
+) -> tuple[tuple[str, str], ...]:
+    """Return the name and the address of each node that is not selected, but may hold parts of a snapshot."""
+    attempt = log_state.attempts.latest
+    if attempt is None:
+        return ()
+    # The latest heartbeat of a node that has just run ranks may precede their first snapshot.
+    holders = attempt.nodes | {node for node, parts in local.snapshot_parts.items() if parts}
+    staying = {node for node in _joined_nodes(log_state) if not log_state.nodes[node].draining}
+    spares = (holders & staying).difference(selected, unresponsive_nodes(log_state, local, now))
+    return tuple((node, address) for node in sorted(spares) if (address := local.snapshot_addresses.get(node)))
+
+
 def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether a restart would leave out a node, although the snapshots of the other nodes are not known yet."""
     attempt = log_state.attempts.latest
@@ -113,7 +128,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
     joined = _joined_nodes(log_state)
     if all(log_state.nodes[name].draining for name in joined):
         return None  # The run is interrupted, and occupies no node.
-    live = _usable_nodes(log_state, local, now)
+    live = usable_nodes(log_state, local, now)
     unhealthy = log_state.attempts.unhealthy & joined
     needed = log_state.spec.min_nodes
     if len(live) < needed:
@@ -123,15 +138,18 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
         if unhealthy:
             details += f"; failed the health check: {_names(unhealthy)}"
         return f"{format_count(needed - len(live), 'more node')} ({details})"
+    if not node_selection.can_run(log_state, live, now + local.ahead):
+        counts = node_selection.rank_counts(log_state, sorted(live))
+        cause = node_selection.reason_against(log_state, counts, log_state.attempts.size_limits)
+        return f"a usable number of nodes ({len(live)} present: {_names(live)}; {cause})"
     if holders := _unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"
     return None
 
 
 def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether fewer nodes than the minimum of ``--nnodes`` could run ranks."""
-    assert log_state.spec is not None
-    return len(_usable_nodes(log_state, local, now)) < log_state.spec.min_nodes
+    """Return whether the nodes that could run ranks give no size that is both permitted and usable."""
+    return not node_selection.can_run(log_state, usable_nodes(log_state, local, now), now + local.ahead)
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:

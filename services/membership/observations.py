@@ -63,6 +63,7 @@ def apply_heartbeats(
     rtt, reports, stalls = dict(local.rtt), dict(local.reports), dict(local.stalls)
     disconnected, noticed, last_heartbeat = dict(local.disconnected), local.noticed, local.last_heartbeat
     snapshot_parts = dict(local.snapshot_parts)
+    snapshot_addresses = dict(local.snapshot_addresses)
     interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
     for heartbeat, now in heartbeats:
         # After a total outage, senders that are still reconnecting get a new timeout.
@@ -79,6 +80,7 @@ def apply_heartbeats(
             else:
                 reports.pop(heartbeat.node, None)
             snapshot_parts[heartbeat.node] = heartbeat.snapshot_parts
+            snapshot_addresses[heartbeat.node] = heartbeat.snapshot_address
             stalls[heartbeat.node] = {
                 (r.worker, r.incarnation): r.stall for r in heartbeat.ranks if r.stall is not None
             }
@@ -106,6 +108,7 @@ def apply_heartbeats(
         reports=reports,
         stalls=stalls,
         snapshot_parts=snapshot_parts,
+        snapshot_addresses=snapshot_addresses,
     )
 
 

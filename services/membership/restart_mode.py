@@ -34,16 +34,28 @@ from reknit.events import (
     NodeResizing,
     NumericalFaultReported,
     ResizePlanned,
+    SizeLimited,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.run import sizes
 from reknit.run.hangs import find_hang
 from reknit.runtime.formatting import format_count
 
-from . import growth, health, missing_nodes, quarantine, requested_restarts, resize_plan, rollbacks
+from . import (
+    growth,
+    health,
+    missing_nodes,
+    node_selection,
+    quarantine,
+    requested_restarts,
+    resize_plan,
+    rollbacks,
+    world_sizes,
+)
 from .admission import quarantined_nodes
 from .failure_series import FailureSeries
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
@@ -51,11 +63,10 @@ from .observations import node_is_gone
 from .progress import made_progress, steps_reached
 from .root_cause import hang_failure, root_cause
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, Rollbacks, put
-from .topology import natural_sort_key
 
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
 
-Proposal = WorldChanged | WorkerFailed | JobFinished | ResizePlanned | GrowthDeferred
+Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
 
 
 # ----------------------------------------------------------------------------------------------------- the event log
@@ -74,6 +85,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
         attempts = rollbacks.cancel_replay(attempts)
     attempts = health.apply(attempts, event, log_state.run)
     attempts = requested_restarts.apply(attempts, event, log_state.run)
+    attempts = world_sizes.apply(attempts, event, log_state.run)
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
@@ -157,6 +169,7 @@ def _inherited(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
     # An agent that has missed the start of this attempt starts it now.
     ready = {node: report for node, report in attempts.ready.items() if set(report.members).isdisjoint(world.members)}
+    attempts = world_sizes.inherit(attempts, attempt, world)
     return dataclasses.replace(attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks))
 
 
@@ -213,16 +226,27 @@ def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
     attempts = dataclasses.replace(log_state.attempts, worked_seconds=log_state.attempts.worked_seconds + worked)
     if made_progress(attempt, attempts.last_steps, seconds):
         attempts = dataclasses.replace(attempts, last_signature="", restarts_without_progress=0, series=None)
-    return dataclasses.replace(log_state, attempts=attempts)
+    return dataclasses.replace(log_state, attempts=world_sizes.record_end(attempts, attempt))
 
 
 def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    """Count the failure of an attempt that has ended against its new world size, or else against the job."""
+    counted = _count_failure(log_state, attempt, failure)
+    would_end_run = counted.attempts.fatal_failure is not None
+    if not world_sizes.may_have_caused(log_state.attempts, attempt, failure, would_end_run=would_end_run):
+        return counted
+    attempts = world_sizes.record_failure(log_state.attempts, attempt, failure, log_state.clock)
+    return dataclasses.replace(log_state, attempts=attempts)
+
+
+def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     """Decide whether to restart the ranks, quarantine the node or fail the run after a failed attempt has ended."""
     log_state = _extend_series(log_state, attempt, failure)
     attempts = log_state.attempts
     assert log_state.spec is not None
     node = attempt.members[failure.rank].node
-    can_exclude_node = sum(not known.left for known in log_state.nodes.values()) > log_state.spec.min_nodes
+    other_nodes = (name for name, known in log_state.nodes.items() if not known.left and name != node)
+    can_exclude_node = node_selection.can_run(log_state, other_nodes, log_state.clock)
     repeated = bool(failure.signature) and failure.signature == attempts.last_signature
     fails_alone = attempts.series is not None and attempts.series.nodes == {node}
     # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
@@ -304,12 +328,12 @@ def available_nodes(log_state: LogState, local: LocalObservations, now: float) -
     ]
     excluded = quarantined_nodes(log_state, local, now)
     healthy_nodes = [node for node in live_nodes(log_state, local, now) if node not in excluded]
-    if len(healthy_nodes) < log_state.spec.min_nodes:
+    if not world_sizes.has_alternative(log_state, healthy_nodes, now + local.ahead):
         return ready
     if withheld := growth.withheld_nodes(log_state):
         established = [node for node in healthy_nodes if node not in withheld]
         has_snapshot = withheld.isdisjoint(missing_nodes.snapshot_holders(log_state, local, established))
-        if has_snapshot and len(established) >= log_state.spec.min_nodes:
+        if has_snapshot and world_sizes.has_alternative(log_state, established, now + local.ahead):
             ready = [report for report in ready if report.node not in withheld]
     return [report for report in ready if report.node not in excluded]
 
@@ -341,7 +365,7 @@ def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> Jo
         if failure.unattributed:
             return JobFinished(run=log_state.run, outcome="failed", reason=reason, unattributed=True)
         return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
-    return rollbacks.failed_end(log_state, local, now)
+    return rollbacks.failed_end(log_state, local, now) or world_sizes.failed_end(log_state)
 
 
 def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged | None:
@@ -396,19 +420,22 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
 def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Return the next event of a planned resize. The ranks stop for a joining node only once all nodes are prepared."""
     log_state, local, plan = state.log_state, state.local, attempt.plan
-    assert log_state.spec is not None
-    nodes = {member.node for member in attempt.members}
+    nodes = attempt.nodes
     waiting = [report for report in available_nodes(log_state, local, now) if report.node not in nodes]
+    counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, local, now))
+    limits = sizes.in_effect(log_state.attempts.size_limits, now + local.ahead)
+    selected = node_selection.select(log_state, counts, limits)
+    is_larger = sum(selected.values()) > len(attempt.members)
     deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], now + local.ahead)
-    if deferred is not None and len(nodes) < _max_nodes(log_state):
+    if limited := world_sizes.announce_limit(log_state, attempt, counts, limits, may_grow=deferred is None):
+        return limited
+    if is_larger and deferred is not None:
         return None if deferred == log_state.growth.announced else deferred
-    joining = waiting[0] if waiting and len(nodes) < _max_nodes(log_state) else None
+    joining = next((report for report in waiting if is_larger and report.node in selected), None)
     if plan.layout or plan.requests or (joining is not None and joining.depends_on_rank):
-        counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, local, now))
-        reports = [NodeReady(node=node, run=log_state.run, members=()) for node in counts]
-        chosen = [report.node for report in assign_nodes(reports, attempt.members, _max_nodes(log_state))]
-        is_resize = (plan.requests or set(chosen) != nodes) and len(chosen) >= log_state.spec.min_nodes
-        layout = tuple((node, counts[node]) for node in chosen) if is_resize else ()
+        reports = [NodeReady(node=node, run=log_state.run, members=()) for node in selected]
+        chosen = [report.node for report in node_selection.in_rank_order(reports, attempt.members)]
+        layout = tuple((node, counts[node]) for node in chosen) if plan.requests or is_larger else ()
         if (planned := resize_plan.propose(attempt, layout, log_state.run)) is not None or not plan.ready:
             return planned
     # The nodes that have asked for the resize stop the ranks themselves.
@@ -437,6 +464,9 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
     previous = log_state.attempts.latest
     if previous is None or not previous.retry_pause:
         return _start(state, now)
+    usable = missing_nodes.usable_nodes(log_state, local, now)
+    if previous.has_failed_size and world_sizes.has_alternative(log_state, usable, now + local.ahead):
+        return _start(state, now)
     return _start_after_pause(state, previous, now)
 
 
@@ -456,17 +486,18 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
     previous = log_state.attempts.latest
-    planned = dict(previous.plan.layout) if previous is not None else {}
-    ready = sorted(available_nodes(log_state, local, now), key=lambda report: report.node not in planned)
-    nodes = assign_nodes(ready, previous.members if previous is not None else (), _max_nodes(log_state))
-    if len(nodes) < log_state.spec.min_nodes:
+    ready = {report.node: report for report in available_nodes(log_state, local, now)}
+    responsive = missing_nodes.usable_nodes(log_state, local, now)
+    selected = world_sizes.select_next(log_state, ready, responsive, now + local.ahead)
+    if not selected:
         return None
+    nodes = node_selection.in_rank_order([ready[node] for node in selected], previous.members if previous else ())
     # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
-    awaited = _max_nodes(log_state)
+    awaited = node_selection.permitted_node_counts(log_state)[-1]
     waited = now - local.ready_since if local.ready_since is not None else 0.0
     # These waits need no timeout, because the agents enforce that of the health check.
     unchecked = health.being_checked(log_state.attempts) & live_nodes(log_state, local, now)
-    if previous is None and unchecked and len(nodes) < awaited:
+    if previous is None and unchecked and len(ready) < awaited:
         return None
     if previous is not None:
         usable = live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
@@ -476,32 +507,21 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
         # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
         returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
         returning -= growth.withheld_nodes(log_state)
-        returning |= usable & missing_nodes.snapshot_holders(log_state, local, [report.node for report in nodes])
-        if returning & unchecked or (returning - {report.node for report in ready} and waited < RETURN_TIMEOUT):
+        returning |= usable & missing_nodes.snapshot_holders(log_state, local, selected)
+        # The ranks can read from a node that becomes a spare only after its heartbeat has supplied its address.
+        prepared = ready.keys() & (selected.keys() | local.snapshot_addresses.keys())
+        if returning & unchecked or (returning - prepared and waited < RETURN_TIMEOUT):
             return None
-    if len(nodes) < awaited and waited < log_state.spec.last_call:
+    if len(ready) < awaited and waited < log_state.spec.last_call:
         return None
     members = tuple(member for report in nodes for member in report.members)
     size = f"{format_count(len(members), 'rank')} on {format_count(len(nodes), 'node')}"
     if previous is None:
         return _world(state, "running", f"started {size}", members)
     cause = previous.failure.error if previous.failure is not None else previous.planned
-    return _world(state, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
-
-
-def assign_nodes(ready: Sequence[NodeReady], previous: Sequence[Member], limit: int) -> list[NodeReady]:
-    """Choose at most ``limit`` of the ready nodes, and return them in rank order.
-
-    Nodes of the previous attempt keep their position, and a new node takes the position of a missing one, so that
-    ranks stay on their nodes if the size is unchanged. ``--node-rank`` takes precedence.
-    """
-    by_name = {report.node: report for report in ready}
-    before = list(dict.fromkeys(member.node for member in previous))
-    kept = [node for node in before if node in by_name][:limit]
-    new = sorted([node for node in by_name if node not in before][: limit - len(kept)], key=natural_sort_key)
-    order = [node if node in kept else new.pop(0) for node in before if node in kept or new]
-    nodes = [by_name[node] for node in [*order, *new]]
-    return sorted(nodes, key=lambda report: report.node_rank if report.node_rank >= 0 else limit)
+    world = _world(state, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
+    spares = missing_nodes.snapshot_spares(log_state, local, selected, now)
+    return msgspec.structs.replace(world, snapshot_spares=spares)
 
 
 def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
@@ -511,14 +531,6 @@ def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None
     if now - state.local.world_at < _ANNOUNCE_AFTER:
         return None
     return _world(state, "paused", "nodes are missing", awaiting=awaiting)
-
-
-def _max_nodes(log_state: LogState) -> int:
-    """Return the maximum number of nodes on which ranks may be started, taking ``reknit scale`` into account."""
-    assert log_state.spec is not None
-    if log_state.scaled is None:
-        return log_state.spec.max_nodes
-    return max(log_state.spec.min_nodes, sum(count > 0 for count in log_state.targets.values()))
 
 
 def _world(
@@ -548,5 +560,6 @@ def _world(
         awaiting=awaiting,
         restarts=log_state.restarts,
         numerical_checks=log_state.attempts.rollbacks.checks,
+        size_limits=log_state.attempts.size_limits,
         planned=planned,
     )

@@ -32,6 +32,8 @@ from reknit.events import (
     RingBroken,
     RunEndRequested,
     RunRemembered,
+    SizeLimited,
+    SizeLimits,
     Stall,
     Terms,
     WorkerExited,
@@ -86,6 +88,11 @@ class Attempt:
     retry_at: float | None = None  # The end of that pause on the broker's clock, once it has been announced.
     fault_report: NumericalFaultReported | None = None  # The numerical fault that ends this attempt.
     has_unhealthy_node: bool = False  # Whether one of its nodes has since failed a health check.
+    restored_step: int | None = None  # The step at which `reknit.State` has started or resumed.
+    rejection: str | None = None  # Why the ranks cannot run at this size, if they have reported that.
+    has_failed_size: bool = False  # Whether its failure counts against its world size.
+    limited: SizeLimited | None = None  # The latest one that was announced.
+    limit_announcements: int = 0
 
     @property
     def has_failed(self) -> bool:
@@ -171,6 +178,9 @@ class Attempts:
     """For each node that may have caused a failure, the generation of the latest such attempt."""
     unhealthy: frozenset[str] = frozenset()  # The nodes whose latest health check has failed.
     rollbacks: Rollbacks = Rollbacks()
+    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
+    fallback_nodes: tuple[str, ...] = ()  # The nodes that last ran at the size `size_limits.fallback`.
+    uses_state: bool = False  # Whether any attempt has reached a loop of `reknit.State`.
 
 
 # --------------------------------------------------------------------------------------------- Connectivity of the ring
@@ -541,6 +551,7 @@ class LocalObservations:
     """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
     snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(default_factory=dict)
     """The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode)."""
+    snapshot_addresses: Mapping[str, str | None] = dataclasses.field(default_factory=dict)  # Where they are served.
     idle_since: float | None = None  # Restart mode: since when no rank has been running.
     outage_at: float = -1e9  # Restart mode: the latest time at which a node with running ranks was unresponsive.
     missing_since: float | None = None  # Since when the run has lacked nodes that it needs.

@@ -93,3 +93,8 @@ def test_simulation_fails_without_a_safeguard(
     monkeypatch.setattr(module, name, mutant)
     with pytest.raises(Violation, match=problem):
         play(range(300))
+
+
+def test_run_with_restricted_world_sizes_completes_despite_faults() -> None:
+    histories = [History(seed, restricts_sizes=True).play() for seed in range(25)]
+    assert any({"unusable size", "continued"} <= history.seen for history in histories)

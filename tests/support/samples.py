@@ -350,6 +350,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.NodeUnhealthy(node="n1", run="r1", error="exited with code 1", output="GPU 3 is lost"),
     events.NodeResizing(node="n1", run="r1", generation=3, ranks=0),
     events.GrowthDeferred(run="r1", generation=3, nodes=("n2",), reason="more nodes may arrive", until=12.5),
+    events.SizeLimited("r1", 3, "keeping 1 spare node: --nnodes 2,4 does not allow 3 nodes"),
     events.ResizePlanned(run="r1", generation=3, layout=(("n2", 8),), ready=True),
     events.NodePrepared(node="n2", run="r1", generation=3, layout=(("n2", 8),)),
     events.NodeHeartbeat(

@@ -34,6 +34,8 @@ from reknit.events import (
     RankError,
     ReductionServerJoined,
     ReductionServerLeft,
+    SizeLimited,
+    UsableSizesReported,
     Waits,
     WorkerExited,
     WorkerHeartbeat,
@@ -77,7 +79,7 @@ class RankProcess:
     step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
     replaces_sigterm: bool = False  # `State` defers a SIGTERM that would otherwise end the process at once.
-    awaits_kill: bool = False  # The script's signal handler must not save, because of a resume test or a rollback.
+    awaits_kill: bool = False  # The script's signal handler must not save, for example before a rollback.
     is_saving: bool = False  # It is writing a final checkpoint.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
@@ -126,6 +128,8 @@ class Ranks:
         self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
         self._nodes: list[str] = []  # The node of each rank in the latest attempt.
         self._numerical_checks = NumericalChecks()
+        self._snapshot_spares: tuple[tuple[str, str], ...] = ()
+        self._is_resize_deferred = False
         self._reported_faults: set[str] = set()  # The message IDs of the latest attempt's reports.
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
@@ -213,12 +217,33 @@ class Ranks:
             self._reached_step = max(self._reached_step, event.last_step)
         elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
             self._latest_checkpoint = generation_of(event.checkpoint), event.step
+            self._release_superseded(generation_of(event.checkpoint))
         elif isinstance(event, CheckpointRequested):
             self._send_to_attached(agent_channel.SaveRequested(event.at_step))
         elif isinstance(event, NumericalFaultReported):
             self._prepare_rollback(event)
-        if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
+        elif isinstance(event, UsableSizesReported | SizeLimited) and event.run == self._context.run:
+            self._on_size_event(event)
+        elif isinstance(event, ReductionServerJoined | ReductionServerLeft) and event.run == self._context.run:
+            self._on_server_event(event)
+
+    def _release_superseded(self, checkpoint_generation: int) -> None:
+        """On a spare, free the snapshots once an attempt without this node has committed a checkpoint."""
+        if self._context.mode == "restart" and checkpoint_generation > self._generation:
+            for name in self._snapshots.paths():
+                self._snapshots.release(name)
+
+    def _on_size_event(self, event: UsableSizesReported | SizeLimited) -> None:
+        if event.generation != self._generation:
             return
+        if isinstance(event, UsableSizesReported):
+            if event.excludes(len(self._nodes)):
+                self._stop_with_sigkill()
+        elif event.is_deferred != self._is_resize_deferred:
+            self._is_resize_deferred = event.is_deferred
+            self._send_to_attached(agent_channel.ResizeDeferred(event.is_deferred))
+
+    def _on_server_event(self, event: ReductionServerJoined | ReductionServerLeft) -> None:
         if isinstance(event, ReductionServerJoined):
             self._servers[event.server] = event
         elif event.server in self._servers and self._servers[event.server].address == event.address:
@@ -273,6 +298,8 @@ class Ranks:
         self._generation, self._spec = world.generation, spec
         self._nodes = [member.node for member in world.members]
         self._numerical_checks = world.numerical_checks
+        self._snapshot_spares = world.snapshot_spares
+        self._is_resize_deferred = False
         self._reported_faults.clear()
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         self._in_rank_order = [worker for _, worker in local]
@@ -530,6 +557,10 @@ class Ranks:
                 self._post(Post(changed, f"spikes-{changed.run}-{self._generation}-{spikes}"))
             case agent_channel.ResumeCompared(event=checked):
                 self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
+            case agent_channel.SizesRestricted():
+                self._report_sizes(worker, message)
+            case agent_channel.ResizeAllowed():
+                self._dispatch_soon(RestartRequested("the world size can now change", time.monotonic()))
             case agent_channel.FaultFound():
                 self._report_fault(message)
             case agent_channel.MilestonePassed(event=reached):
@@ -563,6 +594,17 @@ class Ranks:
             self._set_looping(worker, agent_channel.Looping(looping=False))
             self._dispatch_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
 
+    def _report_sizes(self, worker: str, message: agent_channel.SizesRestricted) -> None:
+        """Publish the report of rank 0, or of any rank that has stopped, because rank 0 may be waiting for it."""
+        report = UsableSizesReported(self._context.run, self._generation, message.source, message.usable)
+        message_id = f"sizes-{report.run}-{report.generation}"
+        is_rank_zero = self._nodes[0] == self._context.node and worker == self._in_rank_order[0]
+        if message.ends_attempt:
+            self._post(Post(report, message_id))  # The broker stores only the first message with this ID.
+            self._stop_with_sigkill()
+        elif is_rank_zero:
+            self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
+
     def _report_fault(self, found: agent_channel.FaultFound) -> None:
         fault = found.fault
         if fault.rank is not None and fault.node is None:
@@ -576,8 +618,10 @@ class Ranks:
 
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
         """Replace the stop signal of ranks that have a suspect state with SIGKILL, so that they cannot save it."""
-        if not report.ends_attempt or (report.run, report.generation) != (self._context.run, self._generation):
-            return
+        if report.ends_attempt and (report.run, report.generation) == (self._context.run, self._generation):
+            self._stop_with_sigkill()
+
+    def _stop_with_sigkill(self) -> None:
         for worker, process in self._processes.items():
             if process.started_at is not None:
                 process.awaits_kill = True
@@ -611,10 +655,14 @@ class Ranks:
 
     def _attach(self, worker: str) -> None:
         progress = self._resume_tests.get(worker, agent_channel.ResumeTestProgress())
-        attached = msgspec.structs.replace(self.attachment(), resume_tests=progress)
+        attached = msgspec.structs.replace(
+            self.attachment(), resume_tests=progress, snapshot_spares=self._snapshot_spares
+        )
         self._processes[worker].attached = True
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)
+            if self._is_resize_deferred:
+                agent_channel.send(self._processes[worker].channel, agent_channel.ResizeDeferred(is_deferred=True))
 
 
 def _flags_that_need_state(spec: JobSubmitted) -> list[str]:

@@ -30,6 +30,7 @@ class SnapshotMetrics(TypedDict):
     copied: int
     copied_bytes: int
     snapshot_parts: tuple[tuple[int, int], ...]
+    snapshot_address: str | None
 
 
 class SnapshotStore:
@@ -49,7 +50,9 @@ class SnapshotStore:
         """The nodes that may hold the other parts of this node's snapshots."""
         self.on_request: Callable[[bytes], bytes] | None = None
         """Returns the reply to a request of another agent."""
-        serve = functools.partial(transfer.serve, hold=self.hold, borrow=self._borrow, reply=self._reply)
+        serve = functools.partial(
+            transfer.serve, hold=self.hold, borrow=self._borrow, reply=self._reply, parts=self._parts
+        )
         self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
@@ -74,9 +77,12 @@ class SnapshotStore:
 
     def latest(self) -> Part | None:
         """Return a header of the latest snapshot of which this node holds a part."""
+        return max(self._parts().values(), key=lambda part: part.snapshot, default=None)
+
+    def _parts(self) -> dict[str, Part]:
         with self._lock:
-            parts = [header.read(descriptor) for descriptor in self._files.values()]
-        return max(filter(None, parts), key=lambda part: part.snapshot, default=None)
+            headers = {name: header.read(descriptor) for name, descriptor in self._files.items()}
+        return {name: part for name, part in headers.items() if part is not None}
 
     def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
         """Record the latest snapshot that needs no further checkpoint, or with None that all of them may."""
@@ -108,6 +114,7 @@ class SnapshotStore:
             size = header.allocated_bytes(self._files.values())
         return SnapshotMetrics(
             snapshot_parts=tuple(owner for owner in owners if owner is not None),
+            snapshot_address=None if self._listener is None else self._listener.address,
             copied=-1 if latest is None else latest.step,
             copied_bytes=size,
         )

@@ -120,6 +120,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
     numerical_checks: NumericalChecks = NumericalChecks()
+    snapshot_spares: tuple[tuple[str, str], ...] = ()  # See `WorldChanged`. A saver gets none.
 
     def with_history(self, history: History) -> Attached:
         """Return this message with another history, and without the progress that its rollback has abandoned."""

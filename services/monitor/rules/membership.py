@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit.run import sizes
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.status.alerts import AlertType
@@ -86,6 +87,17 @@ def _check_paused(view: View, _now: float) -> Iterable[Finding]:
             yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, ADD_WORKERS_HINT, hold=WAIT_SECONDS)
 
 
+def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
+    """Report the world sizes that the job avoids, because its ranks have failed there before their first step."""
+    status = view.status
+    is_training = status.reported.step_seconds is not None or bool(status.reported.collective_rate)
+    working_size = len(status.world.members) if status.world is not None and is_training else None
+    for failed in sizes.in_effect(status.size_limits, now + view.ahead).failed:
+        if failed.size != working_size:
+            hint = "the job avoids this size for now; after fixing the cause, run `reknit restart`"
+            yield Finding(AlertType.RESIZE_FAILED, f"size-{failed.size}", sizes.describe_failed(failed), hint)
+
+
 def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     """Report nodes whose new workers are temporarily not admitted, because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
@@ -143,6 +155,7 @@ RULES = (
     Rule((AlertType.SYNC_STALLED,), _sync_stalled, clears_at_end=True),
     Rule((AlertType.RECOVERY_STALLED,), _recovery_stalled),
     Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _check_paused),
+    Rule((AlertType.RESIZE_FAILED,), _check_failed_sizes, clears_at_end=True),
     Rule((AlertType.NODE_QUARANTINED,), _check_quarantined, clears_at_end=True),
     Rule((AlertType.NODE_UNHEALTHY,), _check_unhealthy, clears_at_end=True),
     Rule((AlertType.NODE_FLAPPING,), _check_flapping, clears_at_end=True),

@@ -38,6 +38,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""
         lines.append(("members", f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}"))
+    if world["size_limit"] is not None:
+        lines.append(("size", world["size_limit"]))
     lines += _growth_lines(report) + _standby_lines(report) + _gradient_lines(report)
     if report["checkpoint"]["step"] >= 0:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))

@@ -130,7 +130,8 @@ class JobSettings:
     )
     nnodes: NodeRange = _setting(
         ONE_NODE,
-        "Number of nodes, or a range MIN:MAX for an elastic job.",
+        "Number of nodes, or a range MIN:MAX for an elastic job. Restart mode also accepts MIN:MAX:STEP and a list "
+        "such as 1,2,4, and keeps further nodes as spares.",
         modes=BOTH,
         also=("PET_NNODES",),
         metavar="MIN:MAX",

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
+from reknit.runtime.formatting import format_node_counts
 
 from . import labels, scaling_goal
 from .host_discovery import source_of
@@ -65,24 +66,35 @@ def split_list(value: Any) -> list[str]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSpan:
-    """The minimum and maximum number of nodes of a job, as in torchrun's `--nnodes MIN:MAX`."""
+    """The numbers of nodes that a job may use, as specified by `--nnodes`."""
 
     least: int = 1
     most: int = 1
+    counts: tuple[int, ...] = ()  # Empty if all numbers from `least` to `most` are permitted.
 
     def __str__(self) -> str:
-        return str(self.least) if self.least == self.most else f"{self.least}:{self.most}"
+        return format_node_counts(self.least, self.most, self.counts)
 
 
 ONE_NODE = NodeSpan()
 
 
 def _node_span(value: Any) -> NodeSpan:
-    least, colon, most = str(value).partition(":")
-    span = NodeSpan(int(least), int(most if colon else least))
-    if not 1 <= span.least <= span.most:
+    text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+    counts = _node_range(text) if ":" in text else sorted({int(count) for count in text.split(",")})
+    if not counts or counts[0] < 1:
         raise ValueError(value)
-    return span
+    has_gaps = len(counts) <= counts[-1] - counts[0]
+    return NodeSpan(counts[0], counts[-1], tuple(counts) if has_gaps else ())
+
+
+def _node_range(text: str) -> range:
+    match [int(number) for number in text.split(":")]:
+        case [least, most]:
+            return range(least, most + 1)
+        case [least, most, step] if step > 0:
+            return range(least, most + 1, step)
+    raise ValueError(text)
 
 
 def _worker_count(value: Any) -> Any:
@@ -189,7 +201,11 @@ LogLevel = Annotated[Literal["debug", "info", "warning", "error"], Meta(), _lowe
 LogFormat = Annotated[Literal["text", "json"], Meta(), _lowercase]
 
 # The formats of torchrun's flags.
-NodeRange = Annotated[NodeSpan, Meta(description="a number of nodes, or MIN:MAX with 1 <= MIN <= MAX"), _node_span]
+NodeRange = Annotated[
+    NodeSpan,
+    Meta(description="a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX"),
+    _node_span,
+]
 WorkerCount = Annotated[int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count]
 Streams = Annotated[
     str,

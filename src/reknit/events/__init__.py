@@ -111,7 +111,7 @@ from .numerics import (
 from .reduction import ReductionSelected, ReductionServerJoined, ReductionServerLeft
 from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
-from .sizes import UsableSizes, UsableSizesReported
+from .sizes import FailedSize, SizeLimited, SizeLimits, UsableSizes, UsableSizesReported
 from .worker import (
     WorkerCaughtUp,
     WorkerDiverged,

@@ -169,6 +169,7 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     copied_bytes: int = 0  # Memory used by state snapshots.
     snapshot_parts: tuple[tuple[int, int], ...] = ()
     """Restart mode: the generation and the number of each rank whose snapshot or replica the node holds."""
+    snapshot_address: str | None = None  # Restart mode: where the agent serves those parts.
     bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
     ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
     standbys: StandbyStatus = "off"

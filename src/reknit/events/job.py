@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
+
+from reknit.runtime.formatting import format_node_counts
 
 from .checkpoint import CheckpointCommitted
 from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
@@ -35,6 +38,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
     min_nodes: int = 1  # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.
+    node_counts: tuple[int, ...] = ()  # Restart mode: the permitted numbers of nodes. Empty permits the whole range.
     nproc_per_node: int = 1  # Number of workers per node, as specified on the node that submitted the run.
     spares: int = 0  # Ring mode: number of extra workers that hold the current state and replace failed workers.
     secret_check: str = ""
@@ -94,6 +98,16 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     def generation_base(self) -> int:
         """The number above which this event log assigns the run's generations."""
         return 0 if self.continuation is None else self.continuation.generation_base
+
+    @property
+    def permitted_node_counts(self) -> Sequence[int]:
+        """The numbers of nodes that may train, in ascending order."""
+        return self.node_counts or range(self.min_nodes, self.max_nodes + 1)
+
+    @property
+    def nnodes(self) -> str:
+        """The permitted numbers of nodes, as a value for `--nnodes`."""
+        return format_node_counts(self.min_nodes, self.max_nodes, self.node_counts)
 
     @property
     def ring_stuck_after(self) -> float:

@@ -33,3 +33,33 @@ class UsableSizesReported(Event, frozen=True, tag="job.usable_sizes"):
     def excludes(self, world_size: int) -> bool:
         """Return whether the job cannot run with this number of ranks."""
         return self.usable is not None and world_size not in self.usable.sizes
+
+
+class FailedSize(Part, frozen=True):
+    """A world size at which the ranks have failed before their first step."""
+
+    size: int
+    error: str  # The root cause of the latest failure.
+    node: str  # The node of that root cause.
+    count: int
+    first_at: float  # The time of the first failure, on the broker's clock.
+    is_persistent: bool  # Whether the job waits for another size instead of retrying this one.
+
+
+class SizeLimits(Part, frozen=True):
+    """What a run has learned about its world sizes."""
+
+    generation: int = 0  # The generation of the latest attempt. Later reports of earlier attempts are ignored.
+    reports: tuple[UsableSizesReported, ...] = ()  # The latest restriction of each source.
+    fallback: int | None = None  # The size to which the job returns if a new one fails.
+    failed: tuple[FailedSize, ...] = ()
+    retry_at: float | None = None  # The job avoids the failed sizes until this time on the broker's clock.
+
+
+class SizeLimited(Event, frozen=True, tag="world.limited"):
+    """Explains why a running job does not use all of its nodes, or the number of ranks that was requested."""
+
+    run: str
+    generation: int  # The generation of the running attempt.
+    reason: str | None  # None if the job is no longer limited.
+    is_deferred: bool = False  # Whether the job would be resized now if the ranks lifted their temporary restrictions.

@@ -6,6 +6,7 @@ from typing import Literal
 
 from .common import Event, Evidence, Layout, Member, Mode
 from .numerics import NumericalChecks
+from .sizes import SizeLimits
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):
@@ -47,6 +48,9 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     first_generation: int = 1
     """In ring mode, the earliest generation in which this run can have committed a training step."""
     numerical_checks: NumericalChecks = NumericalChecks()  # Restart mode: how the ranks check their state.
+    size_limits: SizeLimits = SizeLimits()  # Restart mode: what the run has learned about its sizes. It is internal.
+    snapshot_spares: tuple[tuple[str, str], ...] = ()
+    """Restart mode: the name and the address of each node that runs no ranks, but may hold parts of a snapshot."""
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):

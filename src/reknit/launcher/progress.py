@@ -12,6 +12,7 @@ from reknit.events import (
     JobScaled,
     ReductionSelected,
     RingRepaired,
+    SizeLimited,
     WorkerFailed,
     WorkerHeartbeat,
     WorldChanged,
@@ -211,6 +212,8 @@ def line_of(  # noqa: PLR0911 - one return per event type
             return _restored(event, committed)
         case ReductionSelected():
             return describe_reduction(len(event.shares), event.reason), ""
+        case SizeLimited(reason=str(reason)):
+            return reason, "yellow"
         case JobScaled():
             return f"scaled to {format_worker_counts(event.workers)}", ""
         case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _REDUNDANT_ALERTS):

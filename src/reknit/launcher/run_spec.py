@@ -131,6 +131,7 @@ def build_launch_spec(
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - unlike Path.absolute, this removes `..`
     if weights and not directory.run_file.exists():  # A job that resumes no longer needs the file.
         weight_files(weights)
+    _check_node_counts(settings)
     _check_reduction(settings)
     _check_rollback(settings, has_name=bool(flags.job or meeting))
     secret = derive(meeting.secret, job, "job") if meeting else job_secret(settings, secret, directory, key)
@@ -145,6 +146,7 @@ def build_launch_spec(
         args=script.args,
         min_nodes=job_settings.nnodes.least,
         max_nodes=job_settings.nnodes.most,
+        node_counts=job_settings.nnodes.counts,
         nproc_per_node=count_workers(job_settings.nproc_per_node),
         secret_check=secret_check(secret, job),
         checkpoint_dir=where,
@@ -236,6 +238,15 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
         f"this cluster is secured, but {feature} uses torch's own connections, which are not authenticated",
         hint="if you trust the network and all users of these machines, add --trust-network on every node",
     )
+
+
+def _check_node_counts(settings: Settings) -> None:
+    nodes = settings.job.nnodes
+    if nodes.counts and settings.mode == "ring":
+        raise UsageError(
+            f"--nnodes {nodes} cannot be combined with --ring, which trains on any number of nodes in a range",
+            hint=f"use --nnodes {nodes.least}:{nodes.most}; in ring mode, the global batch is the same at every size",
+        )
 
 
 def _check_rollback(settings: Settings, *, has_name: bool) -> None:

@@ -14,13 +14,16 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    MilestoneReached,
     NumericalFaultReported,
     RunRemembered,
+    UsableSizesReported,
     WorldChanged,
 )
 
 from . import history
 from .numerical_faults import checks_after
+from .sizes import limits_after
 
 
 def remember(memory: RunRemembered, event: Event) -> RunRemembered:
@@ -34,6 +37,10 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
         case NumericalFaultReported(run=memory.spec.run) if memory.world and event.generation == generation_of(memory):
             checks = checks_after(memory.world.numerical_checks, event)
             memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
+        case UsableSizesReported() | MilestoneReached() if memory.world is not None:
+            limits = replace(memory.world.size_limits, generation=memory.world.generation)
+            limits = limits_after(limits, event, memory.spec.run)
+            memory = replace(memory, world=replace(memory.world, size_limits=limits))
         case CheckpointCommitted():
             return replace(memory, checkpoint=event)
         case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():

@@ -10,7 +10,7 @@ import math
 
 MAX_RETRY_PERIOD = 600.0
 _WORK_FOR_MAX_PERIOD = 3600.0
-_MIN_WORK = 0.5  # Seconds. A script that fails sooner has not shown that it can work.
+MIN_WORK = 0.5  # Seconds. A script that fails sooner has not shown that it can work.
 _SHORTEST_FIRST_PAUSE = 1.0
 _LONGEST_FIRST_PAUSE = 10.0
 _PAUSE_FACTORS = (0, 1, 2, 4, 6)
@@ -21,7 +21,7 @@ def retry_period(worked: float) -> float:
 
     The period is 10 s after one second of work, 77 s after a minute, and ten minutes after an hour or more.
     """
-    if worked < _MIN_WORK:
+    if worked < MIN_WORK:
         return 0.0
     return MAX_RETRY_PERIOD * math.sqrt(min(1.0, worked / _WORK_FOR_MAX_PERIOD))
 

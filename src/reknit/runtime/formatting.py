@@ -38,6 +38,13 @@ def format_names(names: Sequence[str], most: int) -> str:
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
+def format_node_counts(least: int, most: int, counts: Sequence[int]) -> str:
+    """Format a value for `--nnodes`: the list `counts`, or the range if that list is empty."""
+    if counts:
+        return ",".join(map(str, counts))
+    return str(least) if least == most else f"{least}:{most}"
+
+
 def closest_match(word: str, known: Sequence[str]) -> str:
     """Return the entry of `known` that is most similar to `word`, or "" if none is similar."""
     return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=0.5)), "")

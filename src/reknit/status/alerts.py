@@ -267,6 +267,13 @@ class AlertType(enum.Enum):
         description="Two workers computed different results for the same evaluation batch.",
         action="Make the evaluation depend only on the weights and the samples.",
     )
+    RESIZE_FAILED = AlertDefinition(
+        name="resize-failed",
+        severity="warning",
+        description="In restart mode, the ranks failed at a new world size before their first step. The job uses "
+        "another size or waits for one, and tries the failed size again later.",
+        action="Fix the cause and run `reknit restart`, or exclude the size with a list in `--nnodes`.",
+    )
     LOSS_SPIKE = AlertDefinition(
         name="loss-spike",
         severity="warning",

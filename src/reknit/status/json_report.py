@@ -72,6 +72,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             "reason": world.reason if world else "",
             "planned": world.planned if world else False,
             "awaiting": world.awaiting if world else "",
+            "size_limit": status.size_limit_reason,
             "retry_at": world.retry_at if world else None,
             "restarts": world.restarts if world else 0,
         },

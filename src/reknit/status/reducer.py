@@ -9,6 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 
+import msgspec
+
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -42,6 +44,7 @@ from reknit.events import (
     RingRecovered,
     ServerHeartbeat,
     ShardsPlanned,
+    SizeLimited,
     StepsCommitted,
     WorkerCaughtUp,
     WorkerExited,
@@ -57,7 +60,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.leases import state
-from reknit.run import history, lifecycle
+from reknit.run import history, lifecycle, sizes
 
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
@@ -104,9 +107,20 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
+    status = _with_size_limits(status, event)
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
         status = dataclasses.replace(status, numerical_faults=faults)
     return status if status.leases is leases else dataclasses.replace(status, leases=leases)
+
+
+def _with_size_limits(status: Status, event: Event) -> Status:
+    limits = sizes.limits_after(status.size_limits, event, status.run)
+    if isinstance(event, WorldChanged) and event is status.world and event.mode == "restart":
+        limits = msgspec.structs.replace(limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at)
+        return dataclasses.replace(status, size_limits=limits, size_limit_reason=None)
+    if isinstance(event, SizeLimited) and (event.run, event.generation) == (status.run, limits.generation):
+        return dataclasses.replace(status, size_limit_reason=event.reason)
+    return status if limits is status.size_limits else dataclasses.replace(status, size_limits=limits)
 
 
 def _with_history(status: Status, event: Event, now: float) -> Status:

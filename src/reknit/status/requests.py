@@ -13,7 +13,7 @@ from reknit.events import (
     JobRestartRequested,
     JobScaled,
 )
-from reknit.run import history
+from reknit.run import history, sizes
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import did_you_mean
 
@@ -27,7 +27,7 @@ def drain(status: Status, target: str, reason: str = "", *, replace: bool = Fals
     With `replace`, the worker leaves only after a replacement has joined.
 
     Raises:
-        UsageError: If the target is unknown or is the last worker, or if `replace` is used with a node.
+        UsageError: If the target is unknown or is a worker that the job needs, or if `replace` is used with a node.
     """
     job, nodes = status.job, [node.node for node in status.nodes.values() if node.up]
     present = [w for w in status.workers.values() if w.state not in GONE] if status.ringless else status.members
@@ -50,6 +50,9 @@ def drain(status: Status, target: str, reason: str = "", *, replace: bool = Fals
             hint=f"stop the run after a final checkpoint with `reknit stop --job {job}`, or replace the worker with "
             f"`reknit drain {target} --replace --job {job}`",
         )
+    removes_rank = target not in nodes and not replace
+    if removes_rank and (cause := sizes.reason_against(status.size_limits, len(status.members) - 1)):
+        raise UsageError(f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`")
     return DrainRequested(target=target, reason=reason, replace=replace)
 
 

@@ -32,6 +32,7 @@ from reknit.events import (
     ResumeChecked,
     ServerHeartbeat,
     ShardsPlanned,
+    SizeLimits,
     Terms,
     WorkerExited,
     WorkerFailed,
@@ -176,6 +177,8 @@ class Status:
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
     resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
     unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.
+    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
+    size_limit_reason: str | None = None  # Why the running attempt is smaller than its nodes would allow.
     numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
     terms: Terms | None = None
     world: WorldChanged | None = None

@@ -50,8 +50,10 @@ def rejected(*args: str, code: int = 2) -> str:
         (["broken.py"], "def broken("),
         (
             ["--nnodes", "3:2", "fine.py"],
-            "MIN:MAX with 1 <= MIN <= MAX, not '3:2' (from flag --nnodes)",
+            "MIN:MAX[:STEP] with 1 <= MIN <= MAX, not '3:2' (from flag --nnodes)",
         ),
+        (["--nnodes", "2:8:0", "fine.py"], "nnodes must be a number of nodes"),
+        (["--ring", "--nnodes", "1,2,4", "fine.py"], "--nnodes 1,2,4 cannot be combined with --ring"),
         (["--nnodes", "0", "fine.py"], "nnodes must be a number of nodes"),
         (["--nproc_per_node", "0", "fine.py"], "nproc_per_node must be a positive integer"),
         (["--nproc-per-node", "many", "fine.py"], "Unsupported nproc_per_node value: many"),

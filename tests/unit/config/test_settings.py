@@ -47,6 +47,9 @@ def test_precedence(
     ("variable", "text", "where", "value"),
     [
         ("PET_NNODES", "1:4", ("job", "nnodes"), NodeSpan(1, 4)),
+        ("PET_NNODES", "4,1,2", ("job", "nnodes"), NodeSpan(1, 4, (1, 2, 4))),
+        ("REKNIT_NNODES", "2:7:2", ("job", "nnodes"), NodeSpan(2, 6, (2, 4, 6))),
+        ("REKNIT_NNODES", "1,2", ("job", "nnodes"), NodeSpan(1, 2)),
         ("PET_NPROC_PER_NODE", "auto", ("job", "nproc_per_node"), "auto"),
         ("PET_RDZV_ID", "abc", ("torchrun", "rdzv_id"), "abc"),
         ("PET_RDZV_ENDPOINT", "host:4222", ("torchrun", "rdzv_endpoint"), "host:4222"),
@@ -109,7 +112,7 @@ def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
         ('numerics = "loose"', "numerics must be strict or relaxed", ""),
         ("last_call = inf", "last_call must be a number", ""),
         ("keep_best = 'accuracy'", "keep_best must be a metric with a direction", ""),
-        ("nnodes = '1:2:3'", "nnodes must be a number of nodes, or MIN:MAX", ""),
+        ("nnodes = '1:2:3:4'", "nnodes must be a number of nodes, a list", ""),
     ],
 )
 def test_invalid_config_file_error_names_file_and_gives_hint(

@@ -25,6 +25,7 @@ from .file import SnapshotFile, read_journal
 from .memory_source import MemorySource
 from .parts import Copy, SnapshotId, StepDigests
 from .placement import COPIES, Node, place_replicas
+from .spares import copies_on_spares
 from .store import FilePair, describe_shortage, memory_budget
 
 
@@ -50,6 +51,7 @@ class ReplicatedSnapshots:
     ) -> None:
         self._group, self._agent, self._context = group, agent, context
         self._generation = attached.generation
+        self._has_spares = bool(attached.snapshot_spares)
         self._inherited: dict[str, int] = {}  # Name -> descriptor, for the files of earlier attempts.
         found = []
         for name, path in attached.files.items():
@@ -70,11 +72,14 @@ class ReplicatedSnapshots:
         # All ranks of a node find the same files, so one of them reports them.
         is_first = os.environ["LOCAL_RANK"] == "0"
         location = tuple(context.labels.get(level, "") for level in LEVELS)
-        ours = _Inventory(context.node, attached.address, found if is_first else [], location)
+        reported = copies_on_spares(context, attached.snapshot_spares[group.rank :: group.size])
+        if is_first:
+            reported += found
+        ours = _Inventory(context.node, attached.address, reported, location)
         self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
         unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
         self.copies = [copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)]
-        """The snapshot copies from before the restart that the current nodes hold in memory."""
+        """The snapshot copies from before the restart that the current nodes and the spares hold in memory."""
         self.has_only_abandoned_copies = bool(unique) and not self.copies
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
@@ -94,8 +99,12 @@ class ReplicatedSnapshots:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """Where the agent of each node serves its snapshot files, by node."""
-        return {one.node: one.address for one in self._inventories}
+        """Where the agent of each node serves its snapshot files, by node.
+
+        Spares are included until the ranks have a snapshot of their own, because a saver may need their parts.
+        """
+        holders = {} if self._latest_file is not None else {copy.node: copy.address for copy in self.copies}
+        return holders | {one.node: one.address for one in self._inventories}
 
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
         """Return whether no rank has begun to overwrite this node's :attr:`copies` of a snapshot."""
@@ -184,6 +193,8 @@ class ReplicatedSnapshots:
         older = self._pair.headers().get(number)
         if older is None:
             self._release_inherited()
+            if self._has_spares:
+                agent_channel.send(self._agent, agent_channel.Peers(self._generation, self.addresses))
         if older is None or older.snapshot in in_use:  # The checkpoint writer keeps the old pages alive.
             self._create_file(number)
         return number

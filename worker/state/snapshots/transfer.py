@@ -11,7 +11,9 @@ from reknit.events import Member
 from reknit.links import peer_connection
 from reknit.links.mutual_tls import MutualTls
 from reknit.links.peer_authentication import Hello
-from reknit.runtime import memfd
+from reknit.runtime import memfd, msgpack_codec
+
+from .parts import Part
 
 PURPOSE = "snapshot"
 
@@ -42,6 +44,15 @@ def get(connection: socket.socket, name: str, offset: int, target: memoryview) -
     peer_connection.receive_into(connection, target)
 
 
+def list_parts(connection: socket.socket) -> dict[str, Part]:
+    """Return the header of each complete snapshot file on another node, by name."""
+    peer_connection.send(connection, {"list": True})
+    encoded = bytearray(peer_connection.receive(connection)["size"])
+    peer_connection.receive_into(connection, memoryview(encoded))
+    parts: dict[str, Part] = msgpack_codec.decode(bytes(encoded), dict[str, Part])
+    return parts
+
+
 def call(context: RunContext, node: str, address: str, request: bytes) -> bytes:
     """Send a request to the agent of ``node``, and return its reply. Raises the errors of :func:`connect`."""
     with connect(context, node, address) as connection:
@@ -54,6 +65,7 @@ def serve(
     hold: Callable[[str, int], None],
     borrow: Callable[[str], int],
     reply: Callable[[bytes], bytes],
+    parts: Callable[[], dict[str, Part]],
 ) -> None:
     """Serve requests to store and read snapshot files. Raises an exception when the connection closes.
 
@@ -62,12 +74,18 @@ def serve(
         hold: Takes ownership of the descriptor of a file that has arrived completely.
         borrow: Returns a new descriptor for a file.
         reply: Returns the reply to a :func:`call`.
+        parts: Returns the result of :func:`list_parts`.
     """
     buffer = memoryview(bytearray(peer_connection.SLICE))
     while True:
         request = peer_connection.receive(connection)
         if "call" in request:
             peer_connection.send(connection, {"reply": reply(request["call"])})
+            continue
+        if "list" in request:
+            encoded = msgpack_codec.encode(parts())
+            peer_connection.send(connection, {"size": len(encoded)})
+            peer_connection.send_bytes(connection, memoryview(encoded))
             continue
         size = request["size"]
         descriptor = memfd.create("reknit-replica") if "put" in request else borrow(request["get"])

@@ -44,7 +44,12 @@ def pair(memory: SnapshotStore) -> FilePair:
 
 
 def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None:
-    assert memory.heartbeat_fields() == {"copied": -1, "copied_bytes": 0, "snapshot_parts": ()}
+    assert memory.heartbeat_fields() == {
+        "copied": -1,
+        "copied_bytes": 0,
+        "snapshot_parts": (),
+        "snapshot_address": None,
+    }
     written = []
     for generation, step in [(1, 3), (1, 9), (2, 4), (2, 5)]:  # The run resumes from an older state.
         pair = FilePair(memory.shared_paths())

@@ -8,7 +8,7 @@ import random
 import signal
 from collections.abc import Generator
 
-from reknit.events import JobSubmitted, NodeHeartbeat
+from reknit.events import JobSubmitted, NodeHeartbeat, UsableSizes
 from reknit.run.terms import RENEW_SECONDS
 from reknit.service_runner.reducer_types import Publication, Tick
 
@@ -35,7 +35,7 @@ class _Task:
 class History:
     """A simulated job. `seen` names the rare situations that have occurred, and `faults` lists the injected faults."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, restricts_sizes: bool = False) -> None:
         self.seed = seed
         self.now = 1000.0
         self.unique = itertools.count(1).__next__
@@ -51,6 +51,10 @@ class History:
         self._has_faults = True
         self._is_embedded = self._rng.random() < 0.7
         least, most = self._rng.choice([(1, 1), (1, 2), (1, 2), (2, 2), (2, 2), (2, 3)])
+        self.usable_sizes: UsableSizes | None = None
+        if restricts_sizes:
+            least, most = 1, 3
+            self.usable_sizes = UsableSizes(self._rng.choice([(1, 2), (2,), (1, 3)]), "the script requires it")
         self.command = JobSubmitted(
             run="",
             script="train.py",

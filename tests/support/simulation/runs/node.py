@@ -315,6 +315,15 @@ class Node:
         nodes = [node for node in self.history.nodes if any(member.node == node.name for member in world.members)]
         saved = [one.step for one in storage.readable() if one.run in (spec.run, spec.resume_run)]
         step = max([*saved[-1:], *(node.step or 0 for node in nodes)])
+        report = events.UsableSizesReported(spec.run, world.generation, "batch", self.history.usable_sizes)
+        while report.usable is not None and self.world is world:
+            if self.is_registered:
+                self.log.append(report, self.history.now)
+                break
+            yield SLEEP
+        if report.excludes(len(world.members)):
+            self.history.seen.add("unusable size")
+            return
         while self.world is world:
             yield SLEEP
             if not all(node.world is world and node.isolated_with is self.isolated_with for node in nodes):

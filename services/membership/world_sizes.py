@@ -1,0 +1,209 @@
+"""Learns at which world sizes a job in restart mode can run, from its ranks' reports and from their failures.
+
+All functions are pure. See docs/design/resizing.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from reknit.events import (
+    Event,
+    FailedSize,
+    JobFinished,
+    JobRestartRequested,
+    JobScaled,
+    MilestoneReached,
+    SizeLimited,
+    SizeLimits,
+    UsableSizesReported,
+    WorkerFailed,
+    WorldChanged,
+)
+from reknit.run import sizes
+from reknit.run.retries import MIN_WORK, retry_pause, retry_period
+from reknit.runtime.formatting import format_count
+
+from . import node_selection
+from .admission import target_worker_counts
+from .state import Attempt, Attempts, LogState
+
+MIN_BACKOFF = 900.0
+"""Seconds for which the job avoids a failed size. This exceeds the default ``join_timeout``, so that a wait can end."""
+_MAX_BACKOFF = 86_400.0
+_BACKOFF_FACTOR = 3.0  # The backoff is this multiple of the time since the first failure.
+_SETUP_SECONDS = 60.0  # A script without `State` that has run collectives for longer is assumed to have trained.
+_KILLS_BY_CHANCE = 3  # The number of restarts without progress that SIGKILL may cause before the size is suspected.
+
+
+def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
+    """Apply one event. Return the same object if the event has no effect."""
+    attempt = attempts.latest
+    if attempt is None:
+        return attempts
+    limits = sizes.limits_after(attempts.size_limits, event, run)
+    match event:
+        case UsableSizesReported(generation=attempt.generation) if event.run == run:
+            attempt = _after_report(attempt, event)
+        case MilestoneReached(generation=attempt.generation, milestone="restore") if event.run == run:
+            attempt = dataclasses.replace(attempt, restored_step=event.step)
+            attempts = dataclasses.replace(attempts, uses_state=True)
+        case SizeLimited(generation=attempt.generation) if event.run == run:
+            attempt = dataclasses.replace(attempt, limited=event, limit_announcements=attempt.limit_announcements + 1)
+        case JobScaled(alert=""):
+            limits = sizes.without_failures(limits)
+        case JobRestartRequested() if event.run == run:
+            limits = sizes.without_failures(limits)
+            if attempts.awaiting:  # Only an attempt can show whether the operator has removed the restriction.
+                limits = msgspec.structs.replace(limits, reports=())
+    if attempt is attempts.latest and limits is attempts.size_limits:
+        return attempts
+    return dataclasses.replace(attempts, latest=attempt, size_limits=limits)
+
+
+def _after_report(attempt: Attempt, report: UsableSizesReported) -> Attempt:
+    if report.usable is None or not report.excludes(len(attempt.members)):
+        return attempt
+    reason = sizes.describe_unusable(report.usable, len(attempt.members))
+    attempt = dataclasses.replace(attempt, rejection=reason)
+    # The report does not explain the loss of a node.
+    return attempt if attempt.failure is not None or attempt.lost else dataclasses.replace(attempt, planned=reason)
+
+
+def _worked_seconds(attempt: Attempt) -> float:
+    return max((exit_.worked_seconds for exit_ in attempt.exits.values()), default=0.0)
+
+
+def _has_script_failed(attempt: Attempt) -> bool:
+    return attempt.has_failed and not attempt.lost and not attempt.planned
+
+
+def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
+    if not attempts.uses_state:
+        return _worked_seconds(attempt) >= (_SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK)
+    restored = attempt.restored_step
+    return restored is not None and all(exit_.last_step > restored for exit_ in attempt.exits.values())
+
+
+def record_end(attempts: Attempts, attempt: Attempt) -> Attempts:
+    """Make the size of an attempt that has ended the fallback if it has trained, or is the first that did not fail."""
+    is_first = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
+    if attempt.rejection is None and (is_first or _has_trained(attempts, attempt)):
+        return _with_fallback(attempts, attempt)
+    return attempts
+
+
+def inherit(attempts: Attempts, attempt: Attempt, world: WorldChanged) -> Attempts:
+    """Adopt the limits of an attempt from an earlier event log, and assume that it has trained unless they deny it."""
+    limits = sizes.limits_after(attempts.size_limits, world, world.run)
+    attempts = dataclasses.replace(attempts, size_limits=limits)
+    return _with_fallback(attempts, attempt) if sizes.is_usable(limits, len(attempt.members)) else attempts
+
+
+def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
+    """Make the size of an attempt the one to which the job returns."""
+    size = len(attempt.members)
+    failed = tuple(one for one in attempts.size_limits.failed if one.size != size)
+    limits = msgspec.structs.replace(attempts.size_limits, fallback=size, failed=failed)
+    nodes = tuple(dict.fromkeys(member.node for member in attempt.members))
+    return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=nodes)
+
+
+def may_have_caused(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> bool:
+    """Return whether a failure counts against the attempt's world size, instead of against the script or a node."""
+    limits = sizes.without_temporary(attempts.size_limits)
+    size = len(attempt.members)
+    if limits.fallback is None or limits.fallback == size or not sizes.is_usable(limits, limits.fallback):
+        return False
+    if attempt.lost:
+        return False
+    if would_end_run or not sizes.is_usable(limits, size):
+        return True
+    if not failure.signature:  # The agent cannot always recognize that a rank was killed for its memory.
+        return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
+    may_have_trained = not attempts.uses_state and _worked_seconds(attempt) >= MIN_WORK
+    return not may_have_trained or failure.signature == attempts.last_signature
+
+
+def record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float) -> Attempts:
+    """Make the job avoid the size of a failed attempt. ``now`` is on the broker's clock."""
+    size = len(attempt.members)
+    failed = {one.size: one for one in attempts.size_limits.failed}
+    earlier = failed.get(size)
+    count = 1 if earlier is None else earlier.count + 1
+    first_at = now if earlier is None else earlier.first_at
+    outlasts_outage = count > 1 and now - first_at >= retry_period(attempts.worked_seconds)
+    node = attempt.members[failure.rank].node
+    failed[size] = FailedSize(size, failure.error, node, count, first_at, failure.fatal or outlasts_outage)
+    backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
+    # The attempt has not trained, so the position of a stream does not tie the job to this size.
+    limits = sizes.without_temporary(attempts.size_limits)
+    # All sizes share the backoff. Otherwise, the first could expire before the last has failed, without an end.
+    limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=now + backoff)
+    pause = retry_pause(count, attempts.worked_seconds)
+    attempt = dataclasses.replace(attempt, has_failed_size=True, retry_pause=pause)
+    return dataclasses.replace(attempts, latest=attempt, size_limits=limits)
+
+
+def select_next(log_state: LogState, ready: Iterable[str], live: Iterable[str], broker_time: float) -> dict[str, int]:
+    """Return the ready nodes for the next attempt. A failed size is retried only if the live nodes allow no other."""
+    limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
+    counts = node_selection.rank_counts(log_state, ready)
+    if not has_alternative(log_state, live, broker_time):
+        return node_selection.select(log_state, counts, node_selection.last_resort(limits))
+    previous = log_state.attempts.latest
+    selected: dict[str, int] = {}
+    if previous is not None and previous.has_failed_size and limits.failed and limits.fallback is not None:
+        selected = node_selection.select_size(log_state, counts, [limits.fallback])
+    return selected or node_selection.select(log_state, counts, limits)
+
+
+def has_alternative(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
+    """Return whether some of these nodes give a usable size at which the ranks have not failed."""
+    limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
+    return bool(node_selection.select(log_state, node_selection.rank_counts(log_state, sorted(nodes)), limits))
+
+
+def failed_end(log_state: LogState) -> JobFinished | None:
+    """Return the event that ends a run whose ranks reject every size that ``--nnodes`` permits."""
+    assert log_state.spec is not None
+    attempt = log_state.attempts.latest
+    if attempt is None or attempt.rejection is None or node_selection.could_ever_run(log_state):
+        return None
+    if log_state.targets and sizes.is_usable(log_state.attempts.size_limits, sum(log_state.targets.values())):
+        return None  # The agents are changing their numbers of ranks.
+    advice = f"--nnodes {log_state.spec.nnodes} allows no usable size, so change --nnodes or --nproc-per-node"
+    return JobFinished(run=log_state.run, outcome="failed", reason=f"{attempt.rejection}; {advice}")
+
+
+def announce_limit(
+    log_state: LogState, attempt: Attempt, counts: Mapping[str, int], limits: SizeLimits, *, may_grow: bool
+) -> SizeLimited | None:
+    """Return the event that explains why a running job keeps its size, unless it has been published.
+
+    Args:
+        log_state: The state of the job.
+        attempt: The running attempt.
+        counts: The number of ranks of each node that is running or waiting.
+        limits: The limits that are in effect.
+        may_grow: Whether a restart for further nodes would pay now.
+    """
+    size = len(attempt.members)
+    lasting = sizes.without_temporary(limits)
+    reason = None
+    is_deferred = False
+    if log_state.scaled is not None:
+        if log_state.scaled != size:
+            reason = sizes.reason_against(limits, log_state.scaled)
+        is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
+    elif spares := counts.keys() - attempt.nodes:
+        is_largest = sum(node_selection.select(log_state, counts, limits).values()) <= size
+        if is_largest and (cause := node_selection.reason_against(log_state, counts, limits)):
+            reason = f"keeping {format_count(len(spares), 'spare node')}: {cause}"
+            is_deferred = may_grow and sum(node_selection.select(log_state, counts, lasting).values()) > size
+    announced = attempt.limited or SizeLimited(log_state.run, attempt.generation, None)
+    limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
+    return None if limited == announced else limited

@@ -1,0 +1,91 @@
+"""Jobs that cannot run at every world size, with real launchers as nodes."""
+
+from __future__ import annotations
+
+import signal
+
+from support.job_events import JobEvents
+from support.launchers import Command, Sandbox
+from support.timeouts import TIMEOUT
+
+JOB = "sizes"
+
+WITHOUT_STATE = """
+import os, pathlib, time
+from reknit.events import UsableSizes
+from reknit.worker.process import usable_sizes
+
+size = int(os.environ["WORLD_SIZE"])
+usable_sizes.report("batch", UsableSizes.divisors_of(4, "the batch has 4 samples"), world_size=size)
+assert size != 4, "out of memory"
+print(f"running at {size}")
+while not pathlib.Path("finish").exists():
+    time.sleep(0.05)
+"""
+
+WITH_STATE = """
+import time, torch, reknit
+
+torch.distributed.init_process_group("gloo")
+size = torch.distributed.get_world_size()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+state = reknit.State(model=model, snapshot_every=1)
+for count, step in enumerate(state.loop(range(100_000))):
+    torch.distributed.barrier()
+    time.sleep(0.1)
+    if count == 5:
+        print(f"size {size} resumed={step > count}")
+"""
+
+
+def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", WITHOUT_STATE)
+
+    def start(node: str) -> Command:
+        flags = "--nnodes", "1:4", "--last-call", "0", "--max-restarts", "0", "--grow-after", "0", "--no-preload"
+        return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
+
+    first = start("a")
+    first.until("running at 1")
+    nodes = [first, start("b"), start("c")]
+    first.until("running at 2")
+    first.until("keeping 1 spare node: the job cannot run at world size 3")
+    nodes.append(start("d"))
+    first.until("resize-failed")
+    first.until("keeping 2 spare nodes")
+    world = sandbox.json("status", "--job", JOB)["world"]
+    assert (world["size"], world["restarts"]) == (2, 0)
+    assert "out of memory" in world["size_limit"]
+    sandbox.open("finish")
+    for node in nodes:
+        assert node.wait(TIMEOUT) == 0, node.shown
+
+
+def test_job_fails_when_its_fixed_size_is_unusable(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", WITHOUT_STATE)
+    node = sandbox.start("run", "--nproc-per-node", "3", "--no-preload", str(script))
+    assert node.wait(TIMEOUT) == 1
+    assert "because the batch has 4 samples; --nnodes 1 allows no usable size" in node.shown
+
+
+def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandbox) -> None:
+    """Each of the three nodes holds two parts, so the remaining rank needs one from the spare."""
+    script = sandbox.script("train.py", WITH_STATE)
+
+    def start(node: str) -> Command:
+        flags = "--nnodes", "1,3", "--last-call", "300", "--no-preload", "--checkpoint-every-steps", "100000"
+        return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
+
+    first = start("a")
+    first.until("restart mode")
+    spare = start("b")
+    lost = start("c")
+    first.until("size 3 resumed=False")
+    lost.signal(signal.SIGKILL)
+    first.until("size 1 resumed=")
+    assert "size 1 resumed=True" in first.shown
+    assert not JobEvents(sandbox, JOB).of("checkpoint.committed")
+    sandbox.call("stop", "--job", JOB)
+    for node in (first, spare):
+        assert node.wait(TIMEOUT) == 0, node.shown
+        assert "failed to save" not in node.shown

@@ -1,0 +1,39 @@
+"""Finds the snapshot parts on nodes that have become spares, and therefore have no rank that could report them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from reknit.config.child_process_env import RunContext
+from reknit.runtime.errors import ReknitError
+from reknit.worker.state.group import report
+
+from . import transfer
+from .parts import Copy
+
+_RETRY_PAUSE = 1.0
+
+
+def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> list[Copy]:
+    """Return the copies on some nodes, given their names and addresses. Like replicas, they have no digests."""
+    deadline = time.monotonic() + context.unresponsive_timeout
+    return [copy for node, address in spares for copy in _copies_on(context, node, address, deadline)]
+
+
+def _copies_on(context: RunContext, node: str, address: str, deadline: float) -> list[Copy]:
+    while True:
+        try:
+            with transfer.connect(context, node, address) as connection:
+                parts = transfer.list_parts(connection)
+        except (OSError, ReknitError) as error:
+            has_responded = isinstance(error, ReknitError | ConnectionRefusedError)
+            if has_responded or time.monotonic() >= deadline:
+                report(f"warning: failed to list the snapshots on spare node {node}, so they are not used: {error}")
+                return []
+            time.sleep(_RETRY_PAUSE)
+        else:
+            return [
+                Copy(part=part, name=name, node=node, address=address, last_step=part.step, digests={})
+                for name, part in parts.items()
+            ]
