@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 
-from support.job_events import JobEvents
 from support.launchers import Command, Sandbox
 from support.timeouts import TIMEOUT
 
@@ -84,7 +83,7 @@ def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandb
     lost.signal(signal.SIGKILL)
     first.until("size 1 resumed=")
     assert "size 1 resumed=True" in first.shown
-    assert not JobEvents(sandbox, JOB).of("checkpoint.committed")
+    assert "from checkpoint" not in first.shown
     sandbox.call("stop", "--job", JOB)
     for node in (first, spare):
         assert node.wait(TIMEOUT) == 0, node.shown
