@@ -6,7 +6,6 @@ import sys
 from typing import Any
 
 from reknit.runtime import _accelerate_compat
-from reknit.runtime.errors import UsageError
 
 
 def is_accelerator(item: object) -> bool:
@@ -37,20 +36,8 @@ def read(accelerator: Any) -> dict[str, Any]:
 
 
 def load(accelerator: Any, state: dict[str, Any]) -> None:
-    """Restore the result of :func:`read`, which was called at the end of an accumulation.
-
-    Raises:
-        UsageError: If the number of accumulation steps has changed, and a scheduler depends on it.
-    """
+    """Restore the result of :func:`read`, which was called at the end of an accumulation."""
     before, now = state["accumulation_steps"], accelerator.gradient_accumulation_steps
-    schedulers = _accelerate_compat.prepared_schedulers(accelerator)
-    if before != now and any(one.step_with_optimizer and not one.split_batches for one in schedulers):
-        raise UsageError(
-            f"gradient_accumulation_steps has changed from {before} to {now}, but a prepared scheduler advances once "
-            "for each process, so it would no longer follow the same schedule",
-            hint="resume with the previous world size; in a new run, do not prepare the scheduler, and step it "
-            "when accelerator.sync_gradients is true",
-        )
     accelerator.step = state["step"] * now // before
     if accelerator.scaler is not None and state["scaler"]:
         accelerator.scaler.load_state_dict(state["scaler"])

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
+
 from .schedule import Measurements
 
 MIN_STEPS = 32
 """Steps for which a save waits if no long accumulation has ended yet. The optimizer may never step."""
 TIMEOUT = 120.0
-"""Seconds after which a save no longer waits, however long the accumulations are."""
+"""Seconds after which a save no longer waits, unless the job may be resized."""
 
 
 class AccumulationWait:
@@ -42,6 +44,13 @@ class AccumulationWait:
         self._end()
         return False
 
+    def abandons_accumulation(self, measured: Measurements) -> bool:
+        """Return whether a stop that cannot wait any longer keeps the previous snapshot, which is valid at any size."""
+        is_stopping = measured.stop_requested or measured.signaled
+        is_progressing = measured.step - measured.update_step < _step_limit(measured)
+        is_inside = measured.accumulating and not measured.evaluated
+        return bool(is_stopping and is_inside and is_progressing and _needs_boundary(measured))
+
     def awaits_update(self, measured: Measurements, *, snapshot_step: int) -> bool:
         """Return whether a snapshot with non-finite gradients must wait until an optimizer applies or discards them.
 
@@ -59,13 +68,21 @@ class AccumulationWait:
             self._stop_deadline = measured.since_snapshot - measured.negated_stop_timeout
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
-        deadline = self._start.since_snapshot + TIMEOUT
+        deadline = math.inf if _needs_boundary(measured) else self._start.since_snapshot + TIMEOUT
         if self._stop_deadline is not None:
             deadline = min(deadline, self._stop_deadline)
-        step_limit = max(MIN_STEPS, 2 * measured.update_interval)  # A gradient scaler may skip an optimizer step.
         next_step_is_late = measured.since_snapshot + measured.step_seconds > deadline
-        return next_step_is_late or measured.step - self._start.step >= step_limit
+        return next_step_is_late or measured.step - self._start.step >= _step_limit(measured)
 
     def _end(self) -> None:
         self._start = None
         self._stop_deadline = None
+
+
+def _step_limit(measured: Measurements) -> float:
+    return max(MIN_STEPS, 2 * measured.update_interval)  # A gradient scaler may skip an optimizer step.
+
+
+def _needs_boundary(measured: Measurements) -> bool:
+    """Return whether the job may be resized, and its accumulations are known to end."""
+    return bool(measured.may_resize) and measured.update_interval > 1

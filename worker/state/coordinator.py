@@ -26,9 +26,11 @@ from reknit.worker.process.collective_errors import check_process_groups
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 
-from . import schedule
+from . import prepared_schedulers, restorable_sizes, schedule
+from .accumulation import declared_batch
 from .accumulation_wait import AccumulationWait
 from .agent_inbox import AgentInbox
+from .batch_watcher import BatchWatcher
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
 from .checksums import checksums
@@ -138,6 +140,7 @@ class Coordinator:
         self._snapshot_durations: collections.deque[float] = collections.deque(maxlen=2)
         self._digest_interval = 1
         self.optimizer_steps = OptimizerSteps()
+        self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
         self._accumulation_wait = AccumulationWait()
         self._is_accumulating = False  # On any rank, at the latest coordination point.
         self._idle_since: float | None = None
@@ -204,7 +207,9 @@ class Coordinator:
         self._memory.replication_seconds = 0.0
         self._next_coordination = 0
         self._timer = schedule.StepTimer(self._step, time.monotonic())
-        return self._find_saved() if may_have_saved_state else None
+        saved = self._find_saved() if may_have_saved_state else None
+        prepared_schedulers.report_sizes(items, saved, self.group)
+        return saved
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the state of a training that ends without a checkpoint. This is collective only if ``on_all_ranks``."""
@@ -234,6 +239,8 @@ class Coordinator:
 
     def _use(self, items: Items) -> None:
         self._items = items
+        self.optimizer_steps.search_again()
+        self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
         self._check.use(items)
         self.bucket_orders.use(items)
 
@@ -256,6 +263,7 @@ class Coordinator:
         if found is None:
             self._start_from_beginning()
             return None
+        restorable_sizes.report_saved(found.saved, self._items, self.group)
         match found:
             case FromFinishedTraining(saved):
                 self._losses.restore(saved.losses)
@@ -494,13 +502,6 @@ class Coordinator:
         self._check.start(saved, {} if saved.resized else copies[self.group.rank].digests)
 
     def _resume(self, saved: SavedState) -> None:
-        saved.check_world_size()
-        if saved.resized and saved.header.inside_accumulation:
-            self.group.report(
-                f"warning: step {saved.step} was saved inside a gradient accumulation, so at the new world size the "
-                "next optimizer step may omit samples or weight them wrongly; for an exact update, resume from this "
-                f"step with {format_count(saved.world_size, 'rank')}"
-            )
         self._losses.restore(saved.losses)
         self._start_at(saved.step)
         self.guard.resume(saved.description)
@@ -509,6 +510,7 @@ class Coordinator:
         self._step = self._snapshot_step = self._checkpoint_step = step
         self._timer.start_step = step
         self.guard.good_step = step
+        self.optimizer_steps.update_step = step
         self._step_counter.store(step)
         recorder.step = step
 
@@ -575,6 +577,8 @@ class Coordinator:
         self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
         now = time.monotonic()
         accumulating = has_unreduced_gradients or self.optimizer_steps.is_accumulating(self._items, self._step)
+        expected_interval = self.batches.expected_iterations() if accumulating else 1
+        is_elastic = self._context.min_nodes < self._context.max_nodes or declared_batch() is not None
         ours = schedule.Measurements(
             step=self._step,
             negated_step=-self._step,
@@ -600,7 +604,9 @@ class Coordinator:
             has_accelerator=self._queue.device is not None,
             accumulating=accumulating,
             update_step=self.optimizer_steps.update_step,
-            update_interval=self.optimizer_steps.longest_interval,
+            update_interval=max(self.optimizer_steps.longest_interval, expected_interval),
+            may_resize=is_elastic and self._intervals.in_memory,
+            incomplete_update=self.batches.meter.is_unconfirmed,
             negated_stop_timeout=-self._stop_timeout(now),
             resize_window=self.epoch_restriction.window(),
             resize_deferred=self._inbox.is_resize_deferred,
@@ -641,6 +647,8 @@ class Coordinator:
     def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.Plan:
         if measured.non_finite_loss:
             self.guard.check(self._step)
+        if self._accumulation_wait.abandons_accumulation(measured):
+            measured = dataclasses.replace(measured, incomplete_update=True)
         plan = self._plan(measured)
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
             is_suspect = self._accumulation_wait.awaits_update(measured, snapshot_step=self._snapshot_step)
@@ -659,7 +667,7 @@ class Coordinator:
         plan = self._plan_with_checks(measured)
         self._digest_interval = plan.digest_interval
         self._has_accelerator = bool(measured.has_accelerator)
-        starts_test = self._check.is_test_due(self._step) and not measured.postpone
+        starts_test = self._check.is_test_due(self._step) and not (measured.postpone or measured.incomplete_update)
         if plan.snapshot or starts_test:
             # This wait is training time. If it hangs, the agent must remain free to save the previous snapshot.
             self._queue.wait_for_current_stream()
@@ -668,7 +676,7 @@ class Coordinator:
         if plan.stop and not plan.snapshot:
             self.group.report(
                 f"warning: step {self._step} is not saved before stopping, because its accumulated gradients are not "
-                "finite; a resume continues from the previous saved state"
+                "finite or not complete; a resume continues from the previous saved state"
             )
         if plan.stop:
             self._start_final_save(measured)
@@ -765,6 +773,7 @@ class Coordinator:
         contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
         check_process_groups(self._queue.device)
+        restorable_sizes.report_snapshot(contents, self._items, self.group)
         leaving = self._inbox.stop is not None and self._inbox.stop.leaving
         if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)

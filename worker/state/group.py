@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 import os
 import sys
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from reknit.runtime.errors import UsageError
 from reknit.runtime.torch_features import GROUP_TIMEOUT
 from reknit.worker.process.script_misuse import warn_once
 
+_EXACT_INTEGERS = 2**53  # The ranks all-reduce float64 values.
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 
 
@@ -82,6 +84,14 @@ class Group:
     def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all ranks."""
         return not self.maximum([not condition])[0]
+
+    def are_equal_on_all(self, digests: Sequence[int | None]) -> bool:
+        """Return whether each digest is equal on all ranks that have it."""
+        values: list[float] = []
+        for digest in digests:
+            values += [-math.inf if digest is None else sign * (digest % _EXACT_INTEGERS) for sign in (1, -1)]
+        maxima = self.maximum(values)
+        return all(highest <= -negated for highest, negated in zip(maxima[::2], maxima[1::2], strict=True))
 
     def barrier(self) -> None:
         """Wait until all ranks have arrived. The ranks may exit afterward."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -15,7 +16,11 @@ from reknit.runtime import _torch_compat
 
 from .accelerate_items import unwrap_optimizer
 from .dtensors import is_dtensor
-from .items import Items
+from .items import Items, has_state_dict, is_data_source
+
+_MAX_DEPTH = 3
+_MAX_OBJECTS = 2000
+_MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
 
 
 class _StepHook:
@@ -47,10 +52,15 @@ class OptimizerSteps:
     def __init__(self) -> None:
         # A hook remains for the lifetime of its optimizer, because a change would recompile a compiled step.
         self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = weakref.WeakKeyDictionary()
+        self._held: list[weakref.ref[Optimizer]] | None = None  # The search is too slow for every step.
         self.update_step = 0
         """The number of steps that had been completed after the latest optimizer step."""
         self.longest_interval = 1
         """The highest number of steps between two consecutive steps of one optimizer."""
+
+    def search_again(self) -> None:
+        """Look for optimizers inside the declared objects at the next call, because the script may have new ones."""
+        self._held = None
 
     def observe(self, items: Items, step: int) -> None:
         """Record the optimizer steps since the previous call. ``step`` is the number of completed steps."""
@@ -66,6 +76,7 @@ class OptimizerSteps:
 
     def restored(self, items: Items, *, inside_accumulation: bool) -> None:
         """Record whether the gradients that a resume has just restored are still to be applied."""
+        self.search_again()
         for optimizer, observed in self._optimizers(items):
             observed.hook.was_called = False
             observed.update_step = None
@@ -85,10 +96,11 @@ class OptimizerSteps:
 
     def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
         """Yield the declared optimizers, and start to observe those that the script has added or replaced."""
-        for item in items.values.values():
-            if not isinstance(item, Optimizer) or items.stand_in(item) is not item:
-                continue
-            optimizer = unwrap_optimizer(item)
+        declared = [one for one in items.values.values() if isinstance(one, Optimizer) and items.stand_in(one) is one]
+        if self._held is None:
+            self._held = [weakref.ref(one) for one in _held_optimizers(items)]
+        held = [one for reference in self._held if (one := reference()) is not None]
+        for optimizer in map(unwrap_optimizer, (*declared, *held)):
             try:
                 if optimizer not in self._observed:
                     hook = _StepHook()
@@ -97,6 +109,27 @@ class OptimizerSteps:
             except (AttributeError, TypeError):
                 continue  # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
             yield optimizer, self._observed[optimizer]
+
+
+def _held_optimizers(items: Items) -> list[Optimizer]:
+    """Return the optimizers in the attributes of the declared objects, without calling a property."""
+    if items.engines():
+        return []  # An engine shows its accumulation itself.
+    found: dict[int, Optimizer] = {}
+    level = [item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)]
+    for _ in range(_MAX_DEPTH):
+        level = list(itertools.islice(itertools.chain.from_iterable(map(_members, level)), _MAX_OBJECTS))
+        found |= {id(one): one for one in level if issubclass(type(one), Optimizer)}
+    return list(found.values())
+
+
+def _members(value: Any) -> Iterable[Any]:
+    kind = type(value)
+    if kind in (list, tuple, dict):
+        return itertools.islice(value.values() if kind is dict else value, _MAX_CONTAINER_LENGTH)
+    if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
+        return ()
+    return list(getattr(value, "__dict__", {}).values())
 
 
 def _gradients(optimizer: Optimizer) -> Iterator[torch.Tensor]:

@@ -74,7 +74,7 @@ class SavedState:
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)
         self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
-        self._is_replicated = not self.resized or len({part.replicated_digest for part in source.parts}) == 1
+        self.is_reshardable = len({part.replicated_digest for part in source.parts}) == 1
         is_sharded = any(stored.sharded_like for stored in self.description.tensors)
         if self.resized and is_sharded:
             self._collect_shards()
@@ -89,7 +89,7 @@ class SavedState:
             for stored in (stored for stored in description.tensors if stored.sharded_like):
                 other = self._shards[stored.path].setdefault((stored.global_offset, stored.shape), stored)
                 # The stages of a pipeline can use the same names for different parameters.
-                self._is_replicated &= other.checksum == stored.checksum or stored.path not in parameters
+                self.is_reshardable &= other.checksum == stored.checksum or stored.path not in parameters
 
     @property
     def bytes_read(self) -> int:
@@ -98,7 +98,7 @@ class SavedState:
 
     def check_world_size(self) -> None:
         """Raise ``StateError`` if the world size has changed and the state cannot be redistributed."""
-        if not self._is_replicated:
+        if self.resized and not self.is_reshardable:
             raise StateError(
                 f"a state saved with {self.world_size} ranks cannot be loaded with world size {self._new_world_size}, "
                 "because parameters or optimizer states differ between ranks and are not shards of one DTensor",

@@ -73,6 +73,8 @@ class Measurements:
     negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
     resize_window: float = ResizeWindow.ALWAYS
     resize_deferred: float = 0.0  # A resize is waiting for the end of the epoch.
+    may_resize: float = 0.0  # The job has a range of nodes or a declared global batch, and keeps snapshots in memory.
+    incomplete_update: float = 0.0  # The state is not saved, because a resize has broken, or would break, its update.
 
 
 @dataclasses.dataclass(slots=True)
@@ -183,12 +185,13 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
         if interval:
             gap = min(gap, interval - step % interval)
     stop = bool(measured.stop_requested or measured.signaled)
-    if measured.keeps_snapshot or measured.suspect_gradients:
+    is_unusable = measured.suspect_gradients or measured.incomplete_update
+    if measured.keeps_snapshot or is_unusable:
         snapshot = checkpoint = False
     checkpoint = checkpoint or bool(measured.evaluated)
     if stop:
         agents_can_save = intervals.in_memory and not measured.evaluated
-        snapshot = not measured.suspect_gradients  # Otherwise, the previous state remains the latest one.
+        snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
         # Two checkpoints would delay each other. The agents save the new snapshot next, if there is time.
         is_left_to_agents = measured.saver_running and agents_can_save
         checkpoint = snapshot and not is_left_to_agents

@@ -153,7 +153,6 @@ class Trainings:
             )
         assert saved is not None
         self._check_labels(saved.header, later)
-        saved.check_world_size()
         self.final_checkpoint = directory
         self.is_skipped = True
         self._group.report(

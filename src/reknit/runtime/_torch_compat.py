@@ -275,6 +275,16 @@ class _PersistentIterator:
         self._owner._shutdown_workers()
 
 
+def unstarted_index_sampler(iterator: Any) -> Any:
+    """Return the batch sampler of a ``DataLoader``'s iterator, or ``None`` if the iterator has yielded a batch."""
+    return iterator._index_sampler if getattr(iterator, "_num_yielded", None) == 0 else None
+
+
+def has_workers(iterator: Any) -> bool:
+    """Return whether a ``DataLoader``'s iterator uses worker processes."""
+    return bool(iterator._num_workers)
+
+
 def persistent_iterator(loader: Any) -> Any:
     """Return the iterator that has the persistent workers of a ``DataLoader``, or ``None`` if they have not started."""
     kept = loader._iterator

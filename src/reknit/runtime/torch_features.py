@@ -92,6 +92,18 @@ def _probe_loader_iterator() -> None:
     _expect("the iterator of persistent workers", _torch_compat.can_set_persistent_iterator(), True)
 
 
+def _probe_iterator_sampler() -> None:
+    import torch
+
+    # With its own generator, the loader does not draw a seed from the script's.
+    dataset = torch.utils.data.TensorDataset(torch.zeros(1, device="cpu"))
+    loader = torch.utils.data.DataLoader(dataset, generator=torch.Generator())
+    with torch.device("cpu"):
+        iterator = iter(loader)
+    _expect("the sampler of a loader's iterator", _torch_compat.unstarted_index_sampler(iterator), loader.batch_sampler)
+    _expect("whether a loader's iterator has workers", _torch_compat.has_workers(iterator), False)
+
+
 def _probe_rng_tracker() -> None:
     _expect("the RNG tracker of DTensor", _torch_compat.can_create_rng_tracker(), True)
 
@@ -264,6 +276,11 @@ LOADER_ITERATOR = Feature(
     "a resume loads the consumed batches again, and is exact only in the first epoch",
     _probe_loader_iterator,
 )
+ITERATOR_SAMPLER = Feature(
+    "finding the sampler of enumerate(loader)",
+    "such a loop cannot change its world size within an epoch",
+    _probe_iterator_sampler,
+)
 RNG_TRACKER = Feature(
     "restoring the RNG tracker of DTensor",
     "after a resume, the first random operator on a DTensor gives all ranks the generator of rank 0",
@@ -277,6 +294,7 @@ FEATURES = (
     COLLECTIVE_ERRORS,
     BUCKET_ORDER,
     LOADER_ITERATOR,
+    ITERATOR_SAMPLER,
     RNG_TRACKER,
     RING_MODE,
     NCCL_TRANSPORT,

@@ -19,7 +19,7 @@ def test_engines_resume_bitwise_identically_and_reject_a_resize(sandbox: Sandbox
         assert 0 < expected[0][f"stage{stage}_fp16"]["skipped_steps"] < 12
 
     actual = run_with_failures(
-        sandbox, source, kills="7,13,22,27", rejection="cannot be loaded with world size 2", **preloading("deepspeed")
+        sandbox, source, kills="7,13,22,27", rejection="cannot run at world size 2", **preloading("deepspeed")
     )
 
     assert actual == expected

@@ -29,13 +29,13 @@ def test_accumulation_over_whole_epoch_is_saved_before_next_epoch(sandbox: Sandb
     assert "differs" not in job.shown
 
 
-def test_stop_without_optimizer_step_is_saved_and_resize_warns(sandbox: Sandbox) -> None:
+def test_stop_without_optimizer_step_is_saved_and_resize_is_refused(sandbox: Sandbox) -> None:
     options = {"LOADERS": "list", "ACCUMULATE": "1000", "EPOCHS": "8", **WITH_TORCH}
     stopped = start(sandbox, [*RUN, "--max-restarts=0"], SCRIPT, "", STOP_AT="38", **options)
     assert stopped.wait(TIMEOUT) != 0
     assert "saved step 38 before stopping" in stopped.shown
-    resized = run(sandbox, [*RUN, "--nproc-per-node=2"], SCRIPT, "", **options)
-    assert "step 38 was saved inside a gradient accumulation" in resized.shown
+    resized = run(sandbox, [*RUN, "--nproc-per-node=2"], SCRIPT, "", code=1, **options)
+    assert "was saved inside a gradient accumulation" in resized.shown
 
 
 def test_skipped_steps_give_result_of_continue(sandbox: Sandbox) -> None:

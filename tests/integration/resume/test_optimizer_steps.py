@@ -126,6 +126,13 @@ def test_tracker_keeps_neither_gradients_nor_optimizer_alive() -> None:
     assert [reference() for reference in references] == [None, None]
 
 
+def test_optimizer_inside_declared_object_is_followed() -> None:
+    model, optimizer = create()
+    holder = nn.Module()
+    holder.optimizers = {"main": optimizer}
+    assert boundaries(accumulating(model, optimizer), holder) == [3, 6]
+
+
 def test_wrapper_without_hooks_is_ignored() -> None:
     class Wrapper(torch.optim.Optimizer):
         def __init__(self, inner: torch.optim.Optimizer) -> None:

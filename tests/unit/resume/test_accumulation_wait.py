@@ -84,3 +84,17 @@ def test_evaluated_state_is_saved_without_waiting() -> None:
 
 def test_position_that_cannot_be_restored_is_never_saved() -> None:
     assert saved_steps(NEVER, range(1, 100), postpone=1) == []
+
+
+def test_wait_has_no_timeout_when_job_may_be_resized() -> None:
+    assert saved_steps(1000, range(2001, 3500), seconds=1.0, may_resize=1) == [3000]
+
+
+def test_late_stop_keeps_previous_snapshot_when_job_may_be_resized() -> None:
+    inside = replace(IDLE, step=10, update_step=8, update_interval=8, accumulating=1, stop_requested=1, may_resize=1)
+    wait = AccumulationWait()
+    assert wait.abandons_accumulation(inside)
+    for change in ({"may_resize": 0}, {"accumulating": 0}, {"update_interval": 1}, {"step": 8 + MIN_STEPS}):
+        assert not wait.abandons_accumulation(replace(inside, **change))
+    planned = plan(Intervals(), replace(inside, incomplete_update=1), snapshot_step=8, checkpoint_step=0)
+    assert (planned.stop, planned.snapshot) == (True, False)

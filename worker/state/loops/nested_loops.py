@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.torch_features import RNG_TRACKER
-from reknit.worker.state import dtensors, random_state
+from reknit.worker.state import dtensors, prepared_schedulers, random_state
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.description import LOOPS
@@ -28,7 +28,7 @@ from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.verification.restore_check import check_restored
 
-from . import accelerate_loaders, skipping
+from . import accelerate_loaders, skipping, wrapped_loaders
 from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state
@@ -37,6 +37,7 @@ from .position_transfer import PositionTransfer
 from .resizability import Resizable, is_stateful_stream
 from .skipped_steps import SkippedSteps
 from .worker_loaders import WorkerLoaders
+from .wrapped_loaders import WrappedLoader
 
 END = object()
 """The result of :meth:`Loops.advance` after the last item."""
@@ -111,6 +112,7 @@ class Loop:
     before_fetch: Any = None  # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
     is_exhausted: bool = False
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
+    wrapped: WrappedLoader | None = None  # The loader inside the iterable, if it can be redistributed.
     fetched: int = 0  # The number of items that this process has requested.
     prefetching: AccelerateIterator | None = None  # The iterator, if Accelerate has prepared the loader.
     batches: LoaderIterator | None = None  # The iterator, if it saves the generators of worker processes.
@@ -208,6 +210,7 @@ class Loops:
             if not self.is_skipped:
                 self._changes.compare_sources(self._values.get("script"))
                 self.skipped_steps.resume(self._values.get("skips"))
+                coordinator.batches.resume(self._saved, self._values.get("update"))
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
@@ -231,7 +234,7 @@ class Loops:
             self._return_to(siblings[ordinal])
             self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
             return
-        loop = self.enter(iterable, replay=replay, resizable=resizable)
+        loop = self.enter(iterable, wrapped_loaders.find(iterable), replay=replay, resizable=resizable)
         try:
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
@@ -248,7 +251,14 @@ class Loops:
         finally:
             self.leave(loop)
 
-    def enter(self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False) -> Loop:
+    def enter(
+        self,
+        iterable: Iterable[Any],
+        wrapped: WrappedLoader | None = None,
+        *,
+        replay: bool = False,
+        resizable: Resizable = False,
+    ) -> Loop:
         """Start a loop inside the open ones. If the saved state was taken in this loop, restore it."""
         depth = len(self._open)
         siblings = self._siblings(depth)
@@ -257,6 +267,9 @@ class Loops:
         loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay, resizable)
         if depth:
             self._open[-1].frame.encloses_loops = True
+        if wrapped is not None:
+            loop.wrapped = wrapped
+            loop.frame.samples_per_step = wrapped.samples_per_step
         if self.guard.replay is not None:
             order.digest.keep_indices()
         siblings.append(None)
@@ -267,6 +280,8 @@ class Loops:
             self._check_iterable(loop)
             with self._coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
                 loop.iterator, loop.frame.length = self._create_iterator(loop, depth)
+            if wrapped is not None:
+                loop.frame.length = wrapped.length  # `enumerate` has no length.
         except BaseException:
             self.leave(loop)
             raise
@@ -391,6 +406,8 @@ class Loops:
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
+        if self._saved is None:
+            self._coordinator.batches.loop_starts(self._coordinator.step)
         iterations = self.skipped_steps.enter_loop([one.frame.ordinal for one in self._open])
         if not loop.frame.started and self._saved is None:
             self._coordinator.offer_resize(self._locate, resumable=self._can_save())
@@ -420,6 +437,9 @@ class Loops:
                 iterations["has_steps"] = True
                 self.skipped_steps.warn_if_missed()
                 is_last_to_run = last or self.skipped_steps.covers_rest(loop.remaining)
+                self._coordinator.batches.iteration_completed(
+                    self._coordinator.step + 1, loop.frame.samples_per_step or None, is_irregular=last or skips
+                )
                 self.complete_step(first=first or skips, resumable=not is_last_to_run or loop.total == 1)
             steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
             first = skips  # The duration of a skipped step must not determine the next coordination point.
@@ -503,6 +523,9 @@ class Loops:
             frame.started = 0
         if not frame.samples_before:
             return source
+        is_inside_batch = not target.ended and frame.samples_before % frame.samples_per_step
+        if is_inside_batch and loop.wrapped is not None and self._saved.resized:
+            self._transfer.continue_inside_batch(loop, self._saved)
         if not skipping.is_indexed(source):
             frame.started, frame.samples_before = frame.samples_before // frame.samples_per_step, 0
             return source
@@ -607,7 +630,9 @@ class Loops:
         return item
 
     def _check_iterable(self, loop: Loop) -> None:
-        self._warn(loop.iterable, skipping.resume_warning(accelerate_loaders.source(loop.iterable), replay=loop.replay))
+        if loop.wrapped is None or loop.wrapped.hides_workers:
+            source = accelerate_loaders.source(loop.iterable)
+            self._warn(loop.iterable, skipping.resume_warning(source, replay=loop.replay))
         if not loop.replay and skipping.is_replayed_stream(loop.iterable):
             self.group.report_once(_REPLAYED_STREAM)
         for loader in loop.order.wrapped_loaders.values():
@@ -644,6 +669,9 @@ class Loops:
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
         self._coordinator.optimizer_steps.restored(self._items, inside_accumulation=saved.header.inside_accumulation)
+        if saved.resized and not self.is_skipped:
+            has_same_iterations = 0 < loop.frame.samples_per_step == self._target.frames[-1].samples_per_step
+            prepared_schedulers.resize(self._items, saved, group, has_same_iterations=has_same_iterations)
         self._saved = None
         saved.close()
         if saved.resized and not self.is_skipped:
@@ -652,9 +680,7 @@ class Loops:
         if not self.is_skipped and not is_adjusted:
             self._changes.optimizers_restored(self._items, self._values.get("script"))
         if saved.resized:
-            before, after = self._target.frames[-1].samples_per_step, loop.frame.samples_per_step
-            batch = f", and the global batch size from {before} to {after}" if before and after else ""
-            group.report(f"the world size changed from {saved.world_size} to {group.size}{batch}")
+            group.report(f"the world size changed from {saved.world_size} to {group.size}")
             if self._options.on_resize is not None:
                 self._options.on_resize(saved.world_size, group.size)
 
@@ -713,6 +739,7 @@ class Loops:
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],
             "script": self._changes.record(self._items),
+            "update": self._coordinator.batches.state_dict(),
             "skips": self.skipped_steps.state_dict(),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
             **self._transfer.save(self._items.values, collective=collective),

@@ -168,6 +168,8 @@ def _members(value: Any) -> dict[str, Any]:
         return {str(key): one for key, one in list(value.items()) if isinstance(key, str | int | np.integer | tuple)}
     if _is(value, list, tuple):
         return {str(index): one for index, one in enumerate(value)}
+    if type(value) is enumerate:
+        return {"iterator": skipping.enumerated(value)}
     if _is(value, types.GeneratorType):
         is_unstarted = inspect.getgeneratorstate(value) == inspect.GEN_CREATED
         return dict(inspect.getgeneratorlocals(value)) if is_unstarted else {}

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from reknit.runtime.errors import UsageError
+from reknit.worker.state import restorable_sizes
 from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.verification.step_digests import of_value
 
@@ -23,9 +24,11 @@ if TYPE_CHECKING:
 
     from .nested_loops import Frame, Loop
 
-_EXACT_FLOATS = 2**53  # The ranks reduce numbers as float64.
-
 _ESTIMATED = 'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
+_INSIDE_WRAPPED_BATCH = (
+    "a wrapped loader would have to continue in the middle of a batch; pass the loader itself to state.loop(), keep "
+    'the global batch size with reknit.accumulation_steps(), or pass resizable="approximate" to repeat a few samples'
+)
 _COUNTED = (
     "it continues after the same number of items at the new world size, which repeats or omits samples if the items "
     "are divided among the ranks"
@@ -89,6 +92,12 @@ class PositionTransfer:
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
 
+    def continue_inside_batch(self, loop: Loop, saved: SavedState) -> None:
+        """End this attempt, unless the script accepts that its wrapped loader repeats a part of a batch."""
+        if loop.resizable != "approximate":
+            restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
+        self._warn(loop.iterable, _ESTIMATED)
+
     def convert(self, loop: Loop, target: Frame, saved: SavedState) -> None:
         """Convert the number of started iterations after a resize, for a loop that is not redistributed."""
         frame = loop.frame
@@ -149,9 +158,7 @@ class PositionTransfer:
         return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
 
     def _check_equal(self, loop: Loop, position: Any) -> None:
-        digest = of_value(position) % _EXACT_FLOATS
-        highest, negated_lowest = self._group.maximum([digest, -digest])
-        if highest != -negated_lowest:
+        if not self._group.are_equal_on_all([of_value(position)]):
             raise UsageError(
                 f"resizable=True declares that the state_dict() of the {type(loop.iterable).__name__} is valid at any "
                 "world size, but it differs between the ranks",

@@ -36,6 +36,11 @@ def length(iterable: object) -> int | None:
         return None
 
 
+def enumerated(numbered: enumerate[Any]) -> object:
+    """Return the iterator inside an ``enumerate`` object, which only the pickle protocol exposes."""
+    return numbered.__reduce__()[1][0]
+
+
 def fingerprint(iterable: object) -> int:
     """Return a hash of a range or of a list of indices or names, or 0 for other iterables.
 

@@ -85,6 +85,15 @@ class PartContents:
         )
 
     @property
+    def first_shard_digest(self) -> int | None:
+        """A digest of the sharded parameters, if this rank has their first shards. Pipeline stages differ in it."""
+        parameters = (self._description.tensors[index] for index in self._description.parameters)
+        shards = [entry for entry in parameters if entry.sharded_like]
+        if not shards or any(any(entry.global_offset) for entry in shards):
+            return None
+        return xxhash.xxh3_64_intdigest(repr([entry.checksum for entry in shards]).encode())
+
+    @property
     def pinning_device(self) -> torch.device | None:
         """The CUDA device for which the buffer should be pinned, if any."""
         return pinning_device(self._tensors)

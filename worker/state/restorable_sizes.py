@@ -1,0 +1,64 @@
+"""Reports that a saved state is valid only at its own world size. See docs/design/resizing.md."""
+
+from __future__ import annotations
+
+from reknit.events import UsableSizes
+from reknit.worker.process import usable_sizes
+
+from . import optimizers
+from .group import Group
+from .items import Items
+from .saved import SavedState
+from .snapshots.contents import PartContents
+
+_NOT_RESHARDABLE = (
+    "parameters or optimizer states differ between ranks and are not shards of one DTensor; to resize the job, keep "
+    "them equal on all ranks, or shard them with DTensor (for example, fully_shard)"
+)
+_INSIDE_ACCUMULATION = (
+    "the latest state was saved inside a gradient accumulation, whose gradients are valid only at that world size; the "
+    "job can be resized after the next optimizer step has been saved"
+)
+
+
+def require(world_size: int, reason: str, group: Group, *, source: str = "resume") -> None:
+    """Restrict the job to one world size. If the group has another size, this function ends the attempt."""
+    usable_sizes.report(source, UsableSizes((world_size,), reason), world_size=group.size)
+
+
+def report_saved(saved: SavedState, items: Items, group: Group) -> None:
+    """Report the restrictions of the state that is about to be restored, and end an attempt that violates them."""
+    _report_partitions(items, saved.world_size, group, is_reshardable=saved.is_reshardable)
+    if not saved.header.inside_accumulation:
+        return
+    if not saved.header.is_result:
+        require(saved.world_size, _INSIDE_ACCUMULATION, group, source="accumulation")
+    elif saved.resized:  # Scripts usually discard these gradients, and no later snapshot could lift a restriction.
+        group.report_once(
+            f"warning: a training ended inside a gradient accumulation at step {saved.step}; if the script applies "
+            "these gradients later, they are weighted for the previous world size"
+        )
+
+
+def report_snapshot(contents: PartContents, items: Items, group: Group) -> None:
+    """Report the restrictions of a snapshot that is about to be written. This is collective."""
+    part = contents.part
+    is_reshardable = group.are_equal_on_all([part.replicated_digest, contents.first_shard_digest])
+    _report_partitions(items, group.size, group, is_reshardable=is_reshardable)
+    if part.inside_accumulation and not part.is_result:
+        require(group.size, _INSIDE_ACCUMULATION, group, source="accumulation")
+    else:
+        usable_sizes.report("accumulation", None, world_size=group.size)
+
+
+def _report_partitions(items: Items, world_size: int, group: Group, *, is_reshardable: bool) -> None:
+    """Report a state that cannot be resharded. The restriction stays, since a restart loads finished trainings too."""
+    if items.engines():
+        reason = "the state of a DeepSpeed engine cannot be resharded"
+    elif any(map(optimizers.is_zero_redundancy, items.values.values())):
+        reason = "the state of a ZeroRedundancyOptimizer cannot be resharded"
+    elif not is_reshardable:
+        reason = _NOT_RESHARDABLE
+    else:
+        return
+    require(world_size, reason, group, source="partitions")
