@@ -22,6 +22,12 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
         segment_starts: The offset of each segment in the checkpoint's data.
         total: The size of that data in bytes.
     """
+
+    def start_of(stored: StoredTensor) -> int:
+        # No rank stores a slice of a shared segment that has only empty shards.
+        segment_start = segment_starts[stored.segment] if stored.size else segment_starts.get(stored.segment, 0)
+        return segment_start + stored.offset
+
     first = descriptions[0]
     shards = [{(stored.global_offset, stored.shape): stored} for stored in first.tensors]
     sharded = {stored.path: own for stored, own in zip(first.tensors, shards, strict=True) if stored.sharded_like}
@@ -31,7 +37,7 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
                 sharded[stored.path].setdefault((stored.global_offset, stored.shape), stored)
     ordered = sorted(
         (stored for own in shards for stored in own.values()),
-        key=lambda stored: (segment_starts[stored.segment] + stored.offset, stored.size),
+        key=lambda stored: (start_of(stored), stored.size),
     )
     numbers = {id(stored): number for number, stored in enumerate(ordered)}
     tensors = [
@@ -44,10 +50,7 @@ def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[in
         )
         for stored, own in zip(first.tensors, shards, strict=True)
     ]
-    entries = tuple(
-        Entry(stored.path, stored.dtype, stored.shape, segment_starts[stored.segment] + stored.offset, stored.size)
-        for stored in ordered
-    )
+    entries = tuple(Entry(stored.path, stored.dtype, stored.shape, start_of(stored), stored.size) for stored in ordered)
     is_complete = len(set(map(_unsharded_checksums, descriptions))) == 1
     return Layout(entries=entries, skeleton=_skeleton(first, tensors, has_all_parameters=is_complete), total=total)
 
