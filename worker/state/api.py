@@ -22,6 +22,7 @@ from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
+    from .batch_planner import BatchPlanner
     from .loops.nested_loops import Loops
     from .loops.trainer_loops import TrainerLoops
 
@@ -321,9 +322,14 @@ class TrainerHandle:
         """A live view of the items that the script and the framework have declared."""
         return self._runner.items.values
 
-    def has_saved_state(self) -> bool:
-        """Return whether :meth:`start` will find a state, unless that state is damaged. This is collective."""
-        return _process_loops(is_trainer=True).has_saved_state()
+    def prepare(self) -> bool:
+        """Read the saved batch plan, and return whether :meth:`start` will find a state. This is collective."""
+        return _process_loops(is_trainer=True).prepare_trainer()
+
+    @property
+    def batch_planner(self) -> BatchPlanner:
+        """The object that keeps the global batch. It is available after :meth:`prepare`."""
+        return _process_loops(is_trainer=True).batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state. This is collective.

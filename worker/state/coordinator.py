@@ -30,6 +30,7 @@ from . import prepared_schedulers, restorable_sizes, schedule
 from .accumulation import declared_batch
 from .accumulation_wait import AccumulationWait
 from .agent_inbox import AgentInbox
+from .batch_planner import BatchPlanner
 from .batch_watcher import BatchWatcher
 from .capture import capture
 from .checkpoints.rank_checkpoints import Checkpoints
@@ -130,6 +131,7 @@ class Coordinator:
             self.trainings,
             announced=attached.latest_checkpoint,
         )
+        self.batch_planner = BatchPlanner(self.group, self._search.find_header)
         agent_channel.exit_handlers.append(self._before_exit)
         self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
         self._step = self._snapshot_step = self._checkpoint_step = self._next_coordination = 0
@@ -287,11 +289,14 @@ class Coordinator:
         self._start_at(self._step)
         self.restored()
 
-    def has_saved_state(self) -> bool:
-        """Return whether the next training has a snapshot or a checkpoint, without reading or verifying it."""
-        if self._has_started:
-            return self.trainings.is_skipped
-        return self._search.has_candidates()
+    def prepare_trainer(self) -> bool:
+        """Read the batch plan of the next training, and return whether that training has a snapshot or a checkpoint."""
+        has_saved_state = self.trainings.is_skipped if self._has_started else self._search.has_candidates()
+        number = self.trainings.number + 1 if self._has_started else 1
+        if self._has_started and has_saved_state:
+            self.group.renew()
+        self.batch_planner.prepare(number, has_saved_state=has_saved_state)
+        return has_saved_state
 
     def restored(self) -> None:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
@@ -763,6 +768,7 @@ class Coordinator:
             evaluation=evaluation.get(self.keep_best.metric),
             losses=self._losses.history_to_save(),
             final_checkpoints=self.trainings.earlier if self.group.rank == 0 else (),
+            batch_plans=dict(self.batch_planner.plans) if self.group.rank == 0 else {},
             labels=self.trainings.labels.to_save() if self.group.rank == 0 else {},
         )
         is_first_of_training = not self._snapshot_durations and not is_result

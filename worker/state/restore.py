@@ -40,6 +40,7 @@ from . import (
     tensor_bytes,
 )
 from .capture import identity
+from .ddp.optional_wrapper import with_saved_names
 from .description import Description, StoredTensor
 from .group import report
 from .held_modules import HeldModules
@@ -107,7 +108,7 @@ class Restorer:
         for name, one in extras.items():
             with self._loading(name):
                 if "grad" in one:
-                    module_extras.load_gradients(self._items.values[name], one, self._bucket_views)
+                    module_extras.load_gradients(self._object(name), one, self._bucket_views)
         self._load_all([name for name in objects if name not in with_tensors])
         self.restore_generators(names)
 
@@ -145,7 +146,8 @@ class Restorer:
                 f"the saved state contains {name}, but the script has not declared it",
                 hint="pass it to State() before the loop",
             )
-        return self._items.stand_in(item)
+        item = self._items.stand_in(item)
+        return with_saved_names(item, self._coded[name]) if self._saved.resized else item
 
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""

@@ -15,7 +15,7 @@ from .group import Group
 from .items import Items
 from .restore_order import restore_order
 from .saved import SavedState, Source
-from .snapshots.parts import Copy, choose, complete_snapshots
+from .snapshots.parts import Copy, Part, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
 from .trainings import Trainings
 
@@ -75,6 +75,14 @@ class StateSearch:
         if complete_snapshots(self._memory.copies) or self._context.resume_run:
             return True
         return self._checkpoints.latest_position() is not None or self._is_saved(1)
+
+    def find_header(self, training: int) -> Part | None:
+        """Return rank 0's header of the latest snapshot that has reached a training, or of the latest checkpoint."""
+        complete = complete_snapshots(self._memory.copies)
+        if complete and (header := complete[max(complete)][0].part).training >= training:
+            return header
+        found = self._checkpoints.open_latest(lambda source: source.parts[0])
+        return None if found is None else found[1]
 
     def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> Found | None:
         """Return the state of the current training, if it has one. The options are those of :func:`choose`."""

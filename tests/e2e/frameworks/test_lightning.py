@@ -121,9 +121,9 @@ def samples_by_step(out: Path) -> dict[int, list[int]]:
 
 def test_resize_keeps_the_global_batch_or_is_rejected(sandbox: Sandbox, reference: dict[str, Path]) -> None:
     stop(sandbox, "resize", "1:3")
-    rejected = launch(sandbox, "resize", 2, ACCUMULATION="2")
+    rejected = launch(sandbox, "resize", 2, ACCUMULATION="4")
     assert rejected.wait(TIMEOUT) != 0, rejected.shown
-    assert "the global batch size would change from 24 to 16 samples" in rejected.shown
+    assert "would change its global batch of 24 samples" in rejected.shown
     complete(sandbox, "resize", 2, KILL_AT="1:13")
 
     out = sandbox.directory / "out"

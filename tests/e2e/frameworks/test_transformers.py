@@ -142,8 +142,8 @@ def test_late_resume_does_not_load_the_consumed_samples(sandbox: Sandbox, refere
 
 def test_resize_that_keeps_the_global_batch_continues_at_the_right_sample(sandbox: Sandbox, references: Path) -> None:
     stop_in_step(sandbox, "", 9)
-    rejected = attached(sandbox, "fixed", ranks=2, code=1)
-    assert "the global batch size has changed from 12 to 8" in rejected.shown
+    rejected = attached(sandbox, "changed", ranks=2, code=1)
+    assert "would change its global batch of 12 samples" in rejected.shown
     attached(sandbox, "", ranks=2)
     actual, expected = samples_by_step(sandbox.directory / "actual"), samples_by_step(references / "save")
     assert actual.keys() == expected.keys()

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import runpy
+from pathlib import Path
 
 import pytest
 
+from reknit.runtime.errors import UsageError
+from reknit.worker.state.batch_plan import BatchPlan
 from support.framework_jobs import preloading, require, run_source, without_reknit
 from support.launcher_comparison import SCRIPTS, reknit_run, run, torchrun
 from support.launchers import Sandbox
@@ -43,3 +47,25 @@ def test_reference_model_and_buffered_generations_are_restored(sandbox: Sandbox,
         assert "resume differs" not in job.shown, job.shown
     actual, expected = ((sandbox.directory / out / "result-0").read_text() for out in ("actual", "expected"))
     assert actual == expected
+
+
+def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require("trl")
+    from reknit.worker.integrations.transformers import _compat, resizing
+
+    monkeypatch.syspath_prepend(SCRIPTS)
+    monkeypatch.setenv("OUT", str(tmp_path))
+    monkeypatch.setenv("RANK", "0")
+    script = tmp_path / "create_trainer.py"
+    source = (SCRIPTS / "trl_trainers.py").read_text()
+    script.write_text(source.partition("trainer.train()")[0].replace('ddp_backend="gloo", ', ""))
+    for method in ("GRPO", "RLOO"):
+        monkeypatch.setattr("sys.argv", [str(script), method])
+        trainer = runpy.run_path(str(script))["trainer"]
+        _compat.probe_generation_buffers(trainer)
+        assert "generated completions" in resizing.fixed_size_reason(trainer, None, BatchPlan(1, 4, 1))
+        del trainer._buffered_inputs
+        with pytest.raises(UsageError, match="_buffered_"):
+            _compat.probe_generation_buffers(trainer)

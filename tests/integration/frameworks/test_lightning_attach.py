@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, RandomSampler
 
 import reknit.lightning
 from reknit.runtime.errors import StateError, UsageError
-from reknit.worker.integrations.lightning import _compat, api, batches
+from reknit.worker.integrations.lightning import _compat, api, batches, topology
 from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
 from reknit.worker.state.loops.pipeline import Pipeline
 
@@ -103,3 +103,16 @@ def test_packed_batch_keeps_the_types_of_its_containers() -> None:
 def test_unpack_calls_only_the_constructors_of_containers() -> None:
     with pytest.raises(StateError):
         batches.unpack(("builtins", "print", []))
+
+
+@pytest.mark.parametrize(("num_nodes", "devices", "declared"), [(2, 2, 4), (1, 4, None), (1, 1, None), (3, 2, None)])
+def test_layout_follows_the_job(
+    package: Any, monkeypatch: pytest.MonkeyPatch, num_nodes: int, devices: int, declared: int | None
+) -> None:
+    variables = {"TORCHELASTIC_RUN_ID": 0, "WORLD_SIZE": 6, "LOCAL_WORLD_SIZE": 2, "RANK": 0, "LOCAL_RANK": 0}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # Lightning's launcher would change the threads of this process.
+    trainer = package.Trainer(accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices)
+    assert topology.match_world_size(trainer) == declared
+    assert trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"]) == 6

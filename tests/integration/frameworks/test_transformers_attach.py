@@ -91,7 +91,18 @@ def test_collator_with_a_seed_is_named(tmp_path: Path) -> None:
 def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(change: dict[str, int], message: str) -> None:
     from reknit.worker.integrations.transformers.progress import check_plan
 
-    saved = {"global_batch": 12, "accumulation_steps": 2, "max_steps": 100}
+    saved = {"global_batch": 12, "accumulation_steps": 2, "max_steps": 100, "requested_length": (-1, 1)}
     check_plan(saved, saved | {"max_steps": 200})
+    check_plan(saved, saved | {"max_steps": 200, "accumulation_steps": 3, "requested_length": (-1, 2)})
     with pytest.raises(UsageError, match=message):
         check_plan(saved, saved | change)
+
+
+@pytest.mark.parametrize("sampling", ["random", "sequential", "group_by_length"])
+def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(tmp_path: Path, sampling: str) -> None:
+    from reknit.worker.integrations.transformers.resizing import fixed_size_reason
+    from reknit.worker.state.batch_plan import BatchPlan
+
+    trainer = create_trainer(tmp_path, train_sampling_strategy=sampling)
+    reason = fixed_size_reason(trainer, trainer.get_train_dataloader(), BatchPlan(1, 8, 1))
+    assert (reason is not None) == (sampling == "group_by_length")

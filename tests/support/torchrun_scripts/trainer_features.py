@@ -72,7 +72,7 @@ changes = {
     "unseedable": dict(accelerator_config={"use_seedable_sampler": False}),
     "stream": dict(max_steps=18),
     "stateful": dict(accelerator_config={"dispatch_batches": False}),
-    "fixed": dict(gradient_accumulation_steps=2),
+    "changed": dict(gradient_accumulation_steps=4),
     "constant": dict(lr_scheduler_type="constant", max_steps=int(os.environ.get("STEPS", 18))),
     "save": dict(save_strategy="steps", save_steps=2),
     "eval": dict(

@@ -54,6 +54,7 @@ _OTHER_NAMES = (
     "fit_loop.epoch_loop.val_loop._combined_loader",
     "fit_loop.epoch_loop.val_loop.setup_data",
     "fit_loop.epoch_loop.batch_progress.current.ready",
+    "fit_loop.epoch_loop.batch_progress.total.ready",
 )
 _CHECKPOINT_ATTRIBUTES = (
     "current_score",
@@ -97,6 +98,7 @@ def probe(trainer: Any) -> None:
         operator.attrgetter(*(f"{loop}.on_iteration_done" for loop in _LOOPS))(trainer)
         operator.attrgetter(*_CHECKPOINT_ATTRIBUTES[:-1])(package_of(trainer).callbacks.ModelCheckpoint())
         spawns_processes(trainer)
+        mesh_shape(package_of(trainer).strategies.ModelParallelStrategy())
         scale_batches(before_epoch(read_counters(trainer)), 1, 1)
         _probe_results(trainer)
     except (AttributeError, ImportError, LookupError, TypeError, ValueError) as error:
@@ -130,6 +132,36 @@ def owner_and_name(trainer: Any, path: str) -> tuple[Any, str]:
 def spawns_processes(trainer: Any) -> bool:
     """Return whether the strategy trains in child processes, as ``ddp_spawn`` does."""
     return isinstance(trainer.strategy.launcher, _module(trainer, "strategies.launchers")._MultiProcessingLauncher)
+
+
+def set_num_nodes(strategy: Any, num_nodes: int, devices: int) -> None:
+    """Change the number of nodes of a strategy, and the layout that its launcher compares with the world size."""
+    strategy.num_nodes = num_nodes
+    if strategy.launcher is not None:
+        strategy.launcher.num_nodes = num_nodes
+        strategy.launcher.num_processes = devices
+
+
+def mesh_shape(strategy: Any) -> tuple[int | None, ...]:
+    """Return the data-parallel and tensor-parallel sizes of a ``ModelParallelStrategy``. ``"auto"`` is ``None``."""
+    return tuple(
+        None if size == "auto" else size for size in (strategy._data_parallel_size, strategy._tensor_parallel_size)
+    )
+
+
+def set_data_parallel_size(strategy: Any, size: int) -> None:
+    """Change the mesh that a ``ModelParallelStrategy`` is going to create."""
+    strategy._data_parallel_size = size
+
+
+def validates_by_time(trainer: Any) -> bool:
+    """Return whether ``val_check_interval`` is a duration, which Lightning 2.5.0 does not support."""
+    return getattr(trainer, "_val_check_time_interval", None) is not None
+
+
+def create_training_loader(trainer: Any) -> None:
+    """Create the training loader unless it exists, as ``estimated_stepping_batches`` does."""
+    trainer.fit_loop.setup_data()
 
 
 def training_loaders(trainer: Any) -> list[Any]:
@@ -171,6 +203,11 @@ def skip_fetched(fetcher: Any, count: int) -> None:
 def started_batches(trainer: Any) -> int:
     """Return the number of batches of the current epoch that have started."""
     return int(trainer.fit_loop.epoch_loop.batch_progress.current.ready)
+
+
+def total_started_batches(trainer: Any) -> int:
+    """Return the number of batches of all epochs that have started."""
+    return int(trainer.fit_loop.epoch_loop.batch_progress.total.ready)
 
 
 def read_counters(trainer: Any) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from reknit.runtime.errors import UsageError
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.loops.resizability import Resizable
 
-from . import _compat
+from . import _compat, topology
 from .fit import Fit
 
 _CALLER = "reknit.lightning.attach"
@@ -28,6 +28,8 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False, re
     Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
     are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing. The loss
     and the values of ``self.log`` are passed to :func:`reknit.log`. A saved state takes precedence over ``ckpt_path``.
+    After a resize, ``num_nodes``, ``devices``, ``accumulate_grad_batches`` and the settings that count training batches
+    are converted, so that each optimizer step keeps its samples.
 
     Args:
         trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.
@@ -51,13 +53,15 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False, re
         return
     _compat.probe(trainer)
     _check_strategy(trainer, package)
+    declared_world_size = topology.match_world_size(trainer)
+    check = functools.partial(_check_setup, trainer, package)
     original: Callable[..., None] = trainer.fit
 
     if isinstance(original, _AttachedFit):  # The script attaches before each call, perhaps with another State.
         original = original.original
 
     def fit(*args: Any, **kwargs: Any) -> None:
-        with Fit(trainer, handle, functools.partial(_check_setup, trainer, package), replay=replay).installed():
+        with Fit(trainer, handle, check, declared_world_size, replay=replay).installed():
             original(*args, **kwargs)
 
     trainer.fit = _AttachedFit(fit, original)

@@ -31,6 +31,7 @@ from . import _compat, batches
 from .checkpoint_files import CheckpointFiles
 from .csv_logs import CsvLogs
 from .metrics import MetricReporter
+from .resizing import BatchSettings, samples_per_batch
 from .trainer_state import TrainerState
 from .wrapping import wrapped
 
@@ -54,11 +55,23 @@ class Fit:
         trainer: The ``Trainer``.
         handle: Its ``State``.
         check: Raises an exception if a setting is not supported. It is called after the ``setup`` hooks.
+        declared_world_size: See :class:`BatchSettings`.
         replay: Whether a resume loads the consumed batches again.
     """
 
-    def __init__(self, trainer: Any, handle: TrainerHandle, check: Callable[[], None], *, replay: bool) -> None:
+    _settings: BatchSettings
+
+    def __init__(
+        self,
+        trainer: Any,
+        handle: TrainerHandle,
+        check: Callable[[], None],
+        declared_world_size: int | None,
+        *,
+        replay: bool,
+    ) -> None:
         self._trainer, self._handle, self._check, self._replay = trainer, handle, check, replay
+        self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
         self._has_saved_state = False
@@ -81,6 +94,7 @@ class Fit:
         with self._stack as stack:
             stack.enter_context(wrapped(self._trainer.strategy, "setup", self._setup))
             stack.enter_context(wrapped(self._trainer.strategy, "setup_environment", self._setup_environment))
+            stack.enter_context(wrapped(self._trainer.strategy, "setup_optimizers", self._setup_optimizers))
             stack.enter_context(wrapped(self._trainer.strategy, "training_step", self._metrics.training_step))
             for name, path in _compat.METHODS.items():
                 stack.enter_context(wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}")))
@@ -100,7 +114,9 @@ class Fit:
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
         original()
-        self._has_saved_state = self._handle.has_saved_state()
+        self._has_saved_state = self._handle.prepare()
+        self._settings = BatchSettings(self._trainer, self._handle, self._declared_world_size)
+        self._stack.callback(self._settings.restore)
         cli = sys.modules.get(f"{_compat.package_of(self._trainer).__name__}.cli")
         if cli is None:
             return
@@ -111,6 +127,12 @@ class Fit:
                 callback.overwrite = True  # It would take this run's config.yaml for that of another run.
             elif self._trainer.is_global_zero and not callback.already_saved:
                 report(_FIXED_LOG_DIRECTORY)  # An existing file may protect the results of another run.
+
+    def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
+        if self._settings.is_resized and self._has_saved_state:
+            # A scheduler may depend on the accumulation, which in turn depends on the loader's batch size.
+            _compat.create_training_loader(trainer)
+        original(trainer)
 
     def _load_checkpoint(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
@@ -170,15 +192,17 @@ class Fit:
                     hint="combine the datasets in one loader, for example with StackDataset or ConcatDataset",
                 )
             loaders.append(process(loader))
+            self._settings.adapt_to(loaders[0])
             return _Intercepted(loaders[0], self._open)
 
-        with wrapped(self._trainer.strategy, "process_dataloader", intercept):
+        with wrapped(self._trainer.strategy, "process_dataloader", intercept), self._settings.creating_loader():
             original()
         if loaders:
             _compat.set_training_loader(self._trainer, loaders[0])
 
     def _start_training(self, original: Callable[[], None]) -> None:
         self._check_requested_checkpoint()
+        self._settings.start_training()
         if self._phase is not _Phase.RESUMING:
             original()
             self._declare_held_modules()
@@ -212,6 +236,7 @@ class Fit:
                 "reknit.lightning.attach does not support a training_step that takes dataloader_iter",
                 hint="let training_step take a batch",
             )
+        self._settings.check_accumulation()
         is_opened_early = self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
         is_first = self._fetcher is None and is_opened_early
         self._fetcher = fetcher
@@ -227,6 +252,8 @@ class Fit:
         # A step is counted only here, when its validation and its saves are complete, and another batch follows.
         trainer = self._trainer
         self._metrics.report_new()
+        self._settings.check_accumulation()
+        self._settings.schedule_validation()
         started = _compat.started_batches(trainer)
         if self._has_uncounted_batch and started % trainer.accumulate_grad_batches == 0:
             if trainer.optimizers != self._optimizers:
@@ -274,7 +301,7 @@ class Fit:
         return self._open_batches(loader)
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
-        self._samples_per_batch = skipping.samples_per_step(loader)
+        self._samples_per_batch = samples_per_batch(self._trainer, loader)
         sampler = _prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
         return self._loops().open_batches(loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None)
@@ -311,15 +338,15 @@ class Fit:
         """Return the saved counters, in batches of the current size. The global batch size must be unchanged."""
         counters: dict[str, Any] = self._state.saved["counters"]
         position = self._state.saved["position"]
-        before, now = position["samples_per_batch"], skipping.samples_per_step(loader)
-        if not before or not now or before == now:
+        before, now = position["samples_per_batch"], samples_per_batch(self._trainer, loader)
+        if not before or before == now:
             return counters
         global_batch, accumulation = before * position["accumulation"], self._trainer.accumulate_grad_batches
         if now * accumulation != global_batch:
             raise UsageError(
                 f"the global batch size would change from {global_batch} to {now * accumulation} samples",
-                hint="resume with the previous world size, or derive accumulate_grad_batches from the world size as "
-                "docs/how-to/lightning.md shows; no state was lost",
+                hint="restore the previous batch size and accumulation, or start a new run with --init-from; no "
+                "state was lost",
             )
         return _compat.scale_batches(counters, before, now)
 

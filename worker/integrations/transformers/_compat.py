@@ -24,6 +24,10 @@ _SIGNATURES = {
         "steps_trained_in_current_epoch",
     },
     "_finalize_training": {"start_time"},
+    "set_initial_training_values": {"args", "dataloader"},
+    "get_tp_size": {"self"},
+    "get_cp_size": {"self"},
+    "get_sp_size": {"self"},
 }
 _LOSS_ATTRIBUTES = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged")
 _START_ATTRIBUTES = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Older versions lack these.
@@ -31,6 +35,7 @@ _TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
 _TRL_ENTROPY_ATTRIBUTES = ("entropy_coef", "_last_world_entropy")
 _TRL_BUFFER_PREFIX = "_buffered_"
 _TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
+_TRL_BUFFERING_TRAINERS = {"GRPOTrainer", "RLOOTrainer"}
 
 
 class Epoch(NamedTuple):
@@ -46,7 +51,7 @@ class Epoch(NamedTuple):
 
 
 def probe_methods() -> None:
-    """Raise ``UsageError`` unless the ``Trainer`` has the private methods that reknit wraps."""
+    """Raise ``UsageError`` unless the ``Trainer`` has the methods that reknit wraps or calls."""
     for name, parameters in _SIGNATURES.items():
         method = getattr(transformers.Trainer, name, None)
         if method is None or not parameters <= inspect.signature(method).parameters.keys():
@@ -57,6 +62,17 @@ def probe_attributes(trainer: Any) -> None:
     """Raise ``UsageError`` unless a ``Trainer`` that has started has the attributes that reknit saves."""
     if missing := [name for name in _LOSS_ATTRIBUTES if not hasattr(trainer, name)]:
         raise _unsupported(f"the {type(trainer).__name__} has no {', '.join(missing)}")
+
+
+def probe_generation_buffers(trainer: Any) -> None:
+    """Raise ``UsageError`` if a trainer of TRL is known to buffer completions, but lacks the expected attributes."""
+    has_buffers = not generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS)
+    if _trl_classes(trainer) & _TRL_BUFFERING_TRAINERS and not has_buffers:
+        raise UsageError(
+            f"reknit.transformers does not support this version of TRL: the {type(trainer).__name__} lacks the "
+            f"attributes {_TRL_BUFFER_PREFIX}* or its position in them, so a resume would lose generated completions",
+            hint="upgrade reknit, or install an earlier version of TRL",
+        )
 
 
 def wrap_epoch(trainer: Any, wrapper: Callable[[Epoch, Callable[[Epoch], object]], None]) -> None:
@@ -121,7 +137,11 @@ def _existing(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _is_trl(trainer: Any) -> bool:
-    return any(base.__module__.partition(".")[0] == "trl" for base in type(trainer).__mro__)
+    return bool(_trl_classes(trainer))
+
+
+def _trl_classes(trainer: Any) -> set[str]:
+    return {base.__name__ for base in type(trainer).__mro__ if base.__module__.partition(".")[0] == "trl"}
 
 
 def _by_name(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from reknit.worker.state.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
 from reknit.worker.state.loops.resizability import Resizable
 
-from . import _compat, best_checkpoint, checkpoint_files, settings
+from . import _compat, best_checkpoint, checkpoint_files, resizing, settings
 from .progress import CallbackStates, Position, TrainerProgress
 from .subclass_state import BufferedGenerations, stateful_attributes
 
@@ -43,7 +43,8 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
     optimizer, the scheduler, the gradient scaler, the random generators, the position in the data, the Trainer's logs
     and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``. It also saves
     the Trainer's further modules and optimizers, and TRL's buffered generations. A saved state takes precedence over
-    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`.
+    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`. After a resize,
+    ``gradient_accumulation_steps`` is changed during ``train()``, so that the global batch stays the same.
 
     Args:
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
@@ -53,7 +54,7 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
 
     Raises:
         UsageError: If the arguments have the wrong types, if a setting or the version of transformers is not supported,
-            or in ring mode. During ``train()``, if the global batch size differs from that of the saved state.
+            or in ring mode. During ``train()``, if the script has changed the global batch size of the saved run.
 
     Example::
 
@@ -72,6 +73,7 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
             hint="remove the second call; the first one applies to every call of train()",
         )
     _compat.probe_methods()
+    _compat.probe_generation_buffers(trainer)
     settings.reject_unsupported(trainer)
     # It comes first, so that the other callbacks see the restored step, as they do when the Trainer itself resumes.
     trainer.callback_handler.callbacks.insert(0, _Attachment(trainer, handle, replay=replay))
@@ -99,6 +101,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._fetch, trainer.get_batch_samples = trainer.get_batch_samples, self._get_batch_samples
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
         trainer.get_resumed_dataloader = lambda loader, _: loader
+        trainer.set_initial_training_values = functools.partial(self._count_steps, trainer.set_initial_training_values)
+        self._is_starting = False
+        self._script_accumulation: int | None = None  # The value that a derived accumulation has replaced.
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
         self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
@@ -112,13 +117,29 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if value is True:
             output_dir = self._trainer.args.output_dir
             path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
-        has_saved_state = self._handle.has_saved_state()
+        has_saved_state = self._handle.prepare()
         self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, os.fspath(path) if path else None, has_saved_state)
         if has_saved_state and is_positional:
             args = (None, *args[1:])
         elif has_saved_state and value:
             kwargs[_RESUME_ARGUMENT] = None
-        return original(*args, **kwargs)
+        self._is_starting = True
+        try:
+            return original(*args, **kwargs)
+        finally:
+            self._is_starting = False
+            if self._script_accumulation is not None:  # A later training may use the same arguments.
+                self._trainer.args.gradient_accumulation_steps = self._script_accumulation
+                self._script_accumulation = None
+
+    def _count_steps(self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any) -> Any:
+        if self._is_starting:  # The script may also call this method itself.
+            self._is_starting = False
+            accumulation = args.gradient_accumulation_steps
+            dataloader = resizing.keep_global_batch(self._trainer, dataloader, self._handle)
+            if args.gradient_accumulation_steps != accumulation:
+                self._script_accumulation = accumulation
+        return original(args, dataloader, *rest, **kwargs)
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer

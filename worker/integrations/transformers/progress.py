@@ -105,12 +105,13 @@ class TrainerProgress:
         state = self._trainer.state
         return self.position.finished and bool(self._saved_max_steps <= state.global_step < state.max_steps)
 
-    def _plan(self) -> dict[str, int]:
+    def _plan(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
             "global_batch": trainer.get_total_train_batch_size(trainer.args),
             "batch_size": trainer.args.train_batch_size,
             "accumulation_steps": trainer.args.gradient_accumulation_steps,
+            "requested_length": (trainer.args.max_steps, trainer.args.num_train_epochs),
             "max_steps": trainer.state.max_steps,
         }
 
@@ -143,16 +144,18 @@ class CallbackStates:
         return name_by_class(one for one in callbacks if isinstance(one, ExportableState) or has_state_dict(one))
 
 
-def check_plan(saved: dict[str, int], current: dict[str, int]) -> None:
+def check_plan(saved: dict[str, Any], current: dict[str, Any]) -> None:
     """Raise ``UsageError`` if the saved steps would mean something else under the current arguments."""
     if saved["global_batch"] != current["global_batch"]:
         raise UsageError(
             f"the global batch size has changed from {saved['global_batch']} to {current['global_batch']}, so the "
             "Trainer's steps and learning rate schedule would no longer match the saved ones; no state was lost",
-            hint="resume with the previous world size, or keep the global batch size with gradient_accumulation_steps="
-            f'{saved["global_batch"]} // (per_device_train_batch_size * int(os.environ["WORLD_SIZE"]))',
+            hint="restore the previous batch size and accumulation; to train with another global batch, start a new "
+            "run with --init-from",
         )
-    if saved["accumulation_steps"] != current["accumulation_steps"] and saved["max_steps"] != current["max_steps"]:
+    has_other_accumulation = saved["accumulation_steps"] != current["accumulation_steps"]
+    has_same_limits = saved.get("requested_length") in (None, current["requested_length"])
+    if has_other_accumulation and has_same_limits and saved["max_steps"] != current["max_steps"]:
         raise UsageError(
             f"with other accumulation steps, the run would have {current['max_steps']} steps instead of "
             f"{saved['max_steps']}, which would change the learning rate schedule; no state was lost",

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
@@ -38,7 +39,7 @@ from reknit.worker.state import schedule
 from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 from reknit.worker.state.restore_order import Position
-from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.saved import Source
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.contents import WrittenPart
@@ -51,6 +52,8 @@ from .layout import build_layout
 from .pending import PendingCheckpoint, Share, Stage
 from .source import CheckpointSource, encode_parts
 from .writer import CHUNK_BYTES, MAX_THREADS
+
+T = TypeVar("T")
 
 _POLL_INTERVAL = 0.25  # Seconds between the collectives in which waiting ranks compare their progress.
 _COMMIT_TIMEOUT = 30.0  # Seconds by which a checkpoint in progress may delay the alert about a loss spike.
@@ -173,7 +176,7 @@ class Checkpoints:
         agreed: Position | None = self._group.all_gather(position, Position | None)[0]
         return agreed
 
-    def open_latest(self, read: Callable[[Source], SavedState]) -> tuple[Manifest, SavedState] | None:
+    def open_latest(self, read: Callable[[Source], T]) -> tuple[Manifest, T] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
 
         Args:
@@ -184,7 +187,7 @@ class Checkpoints:
         """
         context = self._context
 
-        def read_checkpoint(path: StoragePath) -> tuple[Manifest, SavedState]:
+        def read_checkpoint(path: StoragePath) -> tuple[Manifest, T]:
             source = CheckpointSource(path)
             try:
                 return source.manifest, read(source)

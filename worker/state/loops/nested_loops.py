@@ -162,12 +162,10 @@ class Loops:
         self.group = coordinator.group
         self.report = coordinator.group.report
         self.report_difference = coordinator.report_difference
+        self.prepare_trainer = coordinator.prepare_trainer
+        self.batch_planner = coordinator.batch_planner
         self.guard = coordinator.guard
         self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
-
-    def has_saved_state(self) -> bool:
-        """Return whether the next training has a snapshot or a checkpoint. This is collective."""
-        return self._coordinator.has_saved_state()
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""

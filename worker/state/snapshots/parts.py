@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
 _MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
@@ -55,6 +56,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     final_checkpoints: tuple[str | None, ...] = ()
     """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
     labels: dict[str, int] = {}  # In the part of rank 0; see `training_labels.py`.
+    batch_plans: dict[int, BatchPlan] = {}  # In the part of rank 0, by the number of the training.
 
     @property
     def training(self) -> int:

@@ -13,6 +13,7 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError
 from reknit.worker.state.capture import CapturedState, capture
 from reknit.worker.state.checksums import checksums, device_checksums, uses_device_checksum
+from reknit.worker.state.ddp.optional_wrapper import with_saved_names
 from reknit.worker.state.description import StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items, is_data_source
@@ -41,6 +42,8 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         for name in sorted(names)
         if coded[name][0] in ("module", "object") and not is_data_source(items.values[name])
     }
+    if saved.resized:
+        checked = {name: with_saved_names(item, coded[name]) for name, item in checked.items()}
     live = capture(items, checked)
     live_checksums = [0] * len(live.tensors) if saved.resized else checksums(live.tensors)
     ours = []

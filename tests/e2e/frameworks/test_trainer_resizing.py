@@ -1,0 +1,41 @@
+"""After a requeue at another size, both Trainers take the steps that they take at a fixed size under torchrun."""
+
+from __future__ import annotations
+
+import collections
+import json
+from pathlib import Path
+
+import pytest
+
+from support.framework_jobs import preloading, run_source, without_reknit
+from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
+from support.launchers import Sandbox
+
+
+def records(out: Path) -> dict[str, set[int]]:
+    found = collections.defaultdict(set)
+    for path in out.glob("records-*"):
+        for key, values in map(json.loads, path.read_text().splitlines()):
+            found[key].update(values)
+    return found
+
+
+def test_trainers_keep_their_samples_validations_and_weights(sandbox: Sandbox) -> None:
+    """The later trainings begin at another size than the run did. With one rank, Accelerate does not use DDP."""
+    source = (SCRIPTS / "trainers_resized.py").read_text()
+    variables = preloading("lightning.pytorch,transformers.trainer")
+    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # The forkserver must not have threads.
+    for ranks, kill in ((2, "limited:2"), (4, "dropped:3"), (1, "")):
+        launcher = reknit_run(ranks, "--job=resized", "--max-restarts=0")
+        job = run_source(sandbox, launcher, source, "actual", code=int(bool(kill)), KILL_AT=kill, **variables)
+        assert not kill or f"killed at {kill}" in job.shown, job.shown
+        assert ("changed the Trainer's gradient accumulation" in job.shown) == (ranks != 2), job.shown
+    run_source(sandbox, torchrun(2), without_reknit(source), "expected")
+
+    actual = sandbox.directory / "actual"
+    expected = sandbox.directory / "expected"
+    assert records(actual) == records(expected)
+    for path in expected.glob("weights-*"):
+        weights = json.loads((actual / path.name).read_text())
+        assert weights == pytest.approx(json.loads(path.read_text()), abs=1e-9), path.name

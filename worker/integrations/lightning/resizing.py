@@ -1,0 +1,221 @@
+"""Converts the settings of a ``Trainer`` that count batches to the current world size. See docs/design/resizing.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from reknit.worker.state.api import TrainerHandle
+from reknit.worker.state.batch_plan import BatchPlan, Constraints, ends_interval
+from reknit.worker.state.loops import skipping
+
+from . import _compat
+
+_ACCUMULATION = "accumulate_grad_batches"
+_LIMIT = "limit_train_batches"
+_INTERVAL = "val_check_interval"
+_CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches during training"
+
+
+class BatchSettings:
+    """Keeps the samples of each optimizer step during one call of ``fit``.
+
+    Args:
+        trainer: The ``Trainer``, before its ``setup`` hooks.
+        handle: Its ``State``, which has read the saved plan of the training.
+        declared_world_size: The world size that the script's ``num_nodes`` and ``devices`` describe, if it differs.
+    """
+
+    _plan: BatchPlan
+    _script: BatchPlan
+
+    def __init__(self, trainer: Any, handle: TrainerHandle, declared_world_size: int | None) -> None:
+        self._trainer = trainer
+        planner = handle.batch_planner
+        self._planner = planner
+        self._is_resizable = bool(handle.resizable)
+        self._declared_world_size = declared_world_size
+        self._replaced: dict[str, tuple[Any, Any]] = {}  # The script's value of a setting, and its replacement.
+        self._constraints = Constraints()
+        self._has_batch_size = False
+        self._accumulation: int | None = None  # `None` until the first loader exists.
+        self._planned_batches: int | None = None  # The length of an epoch at the world size of the plan.
+        self._planned_interval: int | None = None  # The validation interval at that size, if it needs a conversion.
+        # The `setup` hooks may compute a schedule from the accumulation, but the batch size is only known after them.
+        script = self._read_script(1 if planner.saved is None else planner.saved.micro_batch_size)
+        plan = planner.choose(script, declared_world_size)
+        self.is_resized = plan.world_size != script.world_size
+        steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
+        is_unadapted = script.accumulation_steps == plan.accumulation_steps
+        if is_unadapted and not remainder and trainer.lightning_module.automatic_optimization:
+            self._replace(_ACCUMULATION, steps)
+
+    def restore(self) -> None:
+        """Return all settings to the script's values."""
+        for name in list(self._replaced):
+            self._restore(name)
+
+    @contextmanager
+    def creating_loader(self) -> Iterator[None]:
+        """Enclose Lightning's preparation of the training loader, during which :meth:`adapt_to` is called."""
+        yield
+        self._restore(_INTERVAL)
+
+    def adapt_to(self, loader: Any) -> None:
+        """Convert the settings for a new training loader. At an unusable world size, this ends the attempt."""
+        self._restore(_LIMIT)
+        if self._accumulation is None:
+            self._restore(_ACCUMULATION)
+            self._script = self._read_script(_batch_size(loader))
+            self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
+            self._plan = self._planner.choose(self._script, self._declared_world_size)
+        length = self._planned_length(loader)
+        self._planned_batches = self._limited(length)
+        drops_last = skipping.can_redistribute(loader) and loader.drop_last
+        samples = None
+        if self._planned_batches is not None and (drops_last or self._planned_batches != length):
+            samples = self._planned_batches * self._plan.samples_per_batch
+        fixed_size = self._constraints.fixed_size or self._fixed_size_reason(loader)
+        steps = self._report(fixed_size=fixed_size, epoch_samples=samples)
+        if self._accumulation is None:
+            self._accumulation = steps
+            self._replace(_ACCUMULATION, steps)
+        if self._plan.samples_per_batch == self._script.samples_per_batch:
+            return
+        if samples is not None and not self._is_converted_by_script(_LIMIT):
+            self._replace(_LIMIT, math.ceil(samples / self._script.samples_per_batch))
+        self._planned_interval = self._validation_interval()
+        if self._planned_interval is not None:
+            self._replace(_INTERVAL, 1)  # Lightning would reject an interval that exceeds the shorter epoch.
+
+    def start_training(self) -> None:
+        """Report the usable sizes again, now that the schedulers exist."""
+        if self._accumulation is not None:
+            self._report()
+
+    def check_accumulation(self) -> None:
+        """Restrict the job to the world size of the plan once the script has assigned another accumulation."""
+        if self._trainer.accumulate_grad_batches != self._accumulation and self._constraints.fixed_size is None:
+            self._report(fixed_size=_CHANGING_ACCUMULATION)
+
+    def schedule_validation(self) -> None:
+        """Make Lightning validate after the next batch if that batch completes the samples of an interval."""
+        if self._planned_interval is None:
+            return
+        trainer = self._trainer
+        started = _compat.started_batches(trainer)
+        spans_epochs = trainer.check_val_every_n_epoch is None
+        epoch_length = self._planned_batches if math.isfinite(trainer.num_training_batches) else None
+        if spans_epochs and epoch_length is None:
+            started = _compat.total_started_batches(trainer)
+        before = self._to_planned(started)
+        after = self._to_planned(started + 1)
+        if epoch_length is not None:
+            if started + 1 == trainer.num_training_batches:  # The padding of the last batch depends on the world size.
+                after = epoch_length
+            if spans_epochs:
+                before += trainer.current_epoch * epoch_length
+                after += trainer.current_epoch * epoch_length
+        is_due = ends_interval(self._planned_interval, before=before, after=after)
+        trainer.val_check_batch = 1 if is_due else sys.maxsize
+
+    def _report(self, **changes: Any) -> int:
+        reason = self._fixed_accumulation_reason()
+        self._constraints = dataclasses.replace(self._constraints, fixed_accumulation=reason, **changes)
+        return self._planner.apply(self._plan, self._script, self._constraints)
+
+    def _fixed_size_reason(self, loader: Any) -> str | None:
+        trainer = self._trainer
+        package = _compat.package_of(trainer)
+        if isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy):
+            return 'the strategy of the Trainer is for a single device; pass strategy="ddp" to permit a resize'
+        if any(isinstance(one, package.callbacks.GradientAccumulationScheduler) for one in trainer.callbacks):
+            return _CHANGING_ACCUMULATION
+        if skipping.is_indexed(loader) and not self._is_resizable and not skipping.can_redistribute(loader):
+            return "the training loader is not a DataLoader with a batch_size and a plain DistributedSampler"
+        return None
+
+    def _fixed_accumulation_reason(self) -> str | None:
+        if not self._trainer.lightning_module.automatic_optimization:
+            return "Lightning cannot accumulate gradients with manual optimization, so the global batch would change"
+        if not self._has_batch_size:
+            return "the training loader has no batch_size, so reknit cannot determine the global batch"
+        if any(one.interval == "step" and one.frequency != 1 for one in self._trainer.lr_scheduler_configs):
+            return "the frequency of a learning rate scheduler counts batches, so the schedule would change"
+        return None
+
+    def _read_script(self, micro_batch_size: int) -> BatchPlan:
+        trainer = self._trainer
+        counts = {name: value for name in (_LIMIT, _INTERVAL) if isinstance(value := getattr(trainer, name, None), int)}
+        model_parallel = max(1, trainer.world_size // _replicas(trainer))
+        return BatchPlan(trainer.world_size, micro_batch_size, trainer.accumulate_grad_batches, model_parallel, counts)
+
+    def _is_converted_by_script(self, name: str) -> bool:
+        adapts = self._script.global_batch_size == self._plan.global_batch_size
+        return adapts and self._script.batch_counts.get(name) != self._plan.batch_counts.get(name)
+
+    def _to_planned(self, batches: int) -> int:
+        return batches * self._script.samples_per_batch // self._plan.samples_per_batch
+
+    def _planned_length(self, loader: Any) -> int | None:
+        """Return the length that a loader has at the world size of the plan."""
+        if not skipping.can_redistribute(loader):
+            length = skipping.length(loader)
+            return None if length is None else self._to_planned(length)
+        plan = self._plan
+        replicas = plan.world_size // plan.model_parallel_size
+        share = _divide(len(loader.sampler.dataset), replicas, drop_last=loader.sampler.drop_last)
+        # A reloaded loader may have another batch size than the first one.
+        batch_size = max(1, loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size)
+        return _divide(share, batch_size, drop_last=loader.drop_last)
+
+    def _limited(self, length: int | None) -> int | None:
+        limit = self._trainer.limit_train_batches
+        if not isinstance(limit, int):
+            return None if length is None else int(length * limit)
+        if self._is_converted_by_script(_LIMIT):
+            limit = self._to_planned(limit)
+        return limit if length is None else min(length, limit)
+
+    def _validation_interval(self) -> int | None:
+        if _compat.validates_by_time(self._trainer) or self._is_converted_by_script(_INTERVAL):
+            return None
+        interval = self._trainer.val_check_interval
+        if isinstance(interval, int):
+            return interval
+        if interval == 1.0 or self._planned_batches is None:
+            return None
+        return max(1, int(self._planned_batches * interval))
+
+    def _replace(self, name: str, value: int) -> None:
+        self._replaced[name] = getattr(self._trainer, name), value
+        setattr(self._trainer, name, value)
+
+    def _restore(self, name: str) -> None:
+        if name in self._replaced:
+            original, replacement = self._replaced.pop(name)
+            if getattr(self._trainer, name) == replacement:  # Otherwise, the script has assigned a new value.
+                setattr(self._trainer, name, original)
+
+
+def samples_per_batch(trainer: Any, loader: Any) -> int:
+    """Return the number of samples in one batch of all ranks. A batch of unknown size counts as one sample."""
+    return _batch_size(loader) * _replicas(trainer)
+
+
+def _batch_size(loader: Any) -> int:
+    return (loader.batch_size or 1) if isinstance(loader, DataLoader) else 1
+
+
+def _replicas(trainer: Any) -> int:
+    return int((trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size))
+
+
+def _divide(count: int, divisor: int, *, drop_last: bool) -> int:
+    return count // divisor if drop_last else math.ceil(count / divisor)

@@ -1,0 +1,72 @@
+"""Adapts a Trainer to the current world size, before it computes its numbers of steps. See docs/design/resizing.md."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from reknit.worker.state.api import TrainerHandle
+from reknit.worker.state.batch_plan import BatchPlan, Constraints
+from reknit.worker.state.loops import accelerate_loaders, skipping
+
+from . import _compat
+
+
+def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
+    """Set ``gradient_accumulation_steps``, and return the loader from whose length the Trainer must count its steps."""
+    args = trainer.args
+    planner = handle.batch_planner
+    model_parallel_size = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
+    script = BatchPlan(args.world_size, args.train_batch_size, args.gradient_accumulation_steps, model_parallel_size)
+    plan = planner.choose(script)
+    reason = fixed_size_reason(trainer, loader, script, is_resizable=bool(handle.resizable))
+    samples = _epoch_samples(loader, plan) if _can_redistribute(loader, script) else None
+    constraints = Constraints(fixed_size=reason, epoch_samples=samples)
+    args.gradient_accumulation_steps = planner.apply(plan, script, constraints)
+    if samples is None or plan.samples_per_batch == script.samples_per_batch:
+        return loader
+    return _Shortened(loader, samples // script.samples_per_batch)
+
+
+def fixed_size_reason(trainer: Any, loader: Any, script: BatchPlan, *, is_resizable: bool = False) -> str | None:
+    """Return why the Trainer cannot keep the samples of its steps at another world size, or ``None`` if it can."""
+    if trainer.is_deepspeed_enabled:
+        return "DeepSpeed's partitions and accumulation cannot be converted to another world size"
+    if _compat.generation_buffers(trainer):
+        return f"each rank of the {type(trainer).__name__} keeps generated completions for later steps"
+    if trainer.accelerator.split_batches:
+        return "with split_batches=True, the Trainer's batch size does not apply to a single rank"
+    is_indexed = skipping.is_indexed(_base(loader))
+    if is_indexed and not is_resizable and not _can_redistribute(loader, script):
+        return (
+            "the Trainer's batches may depend on the world size or the accumulation, as they do with group_by_length "
+            "or a custom sampler or loader"
+        )
+    return None
+
+
+def _can_redistribute(loader: Any, script: BatchPlan) -> bool:
+    module = accelerate_loaders if accelerate_loaders.is_prepared(loader) else skipping
+    return bool(module.samples_per_step(loader) == script.samples_per_batch)
+
+
+def _epoch_samples(loader: Any, plan: BatchPlan) -> int | None:
+    """Return the number of samples that ``drop_last`` leaves at the world size of the plan."""
+    base = _base(loader)
+    if not skipping.is_indexed(base) or not base.batch_sampler.drop_last:
+        return None
+    return len(base.dataset) // plan.samples_per_batch * plan.samples_per_batch
+
+
+def _base(loader: Any) -> Any:
+    return loader.base_dataloader if accelerate_loaders.is_prepared(loader) else loader
+
+
+class _Shortened(accelerate_loaders.WithIterator):
+    """Stands for a loader, but reports a lower length."""
+
+    def __init__(self, loader: Any, length: int) -> None:
+        super().__init__(loader, loader.__iter__)
+        self._length = min(length, len(loader))
+
+    def __len__(self) -> int:
+        return self._length

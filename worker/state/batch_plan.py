@@ -1,0 +1,93 @@
+"""Decides how a Trainer keeps its global batch at each world size. This module is pure; see docs/design/resizing.md."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import msgspec
+
+from reknit.events import UsableSizes
+from reknit.runtime.errors import UsageError
+
+from .global_batch import GlobalBatch
+
+
+class BatchPlan(msgspec.Struct, frozen=True):
+    """The batch settings that a script gives its Trainer, and the world size to which they apply."""
+
+    world_size: int
+    micro_batch_size: int
+    accumulation_steps: int
+    model_parallel_size: int = 1
+    batch_counts: dict[str, int] = {}  # The other settings that count batches, by name.
+
+    @property
+    def samples_per_batch(self) -> int:
+        """The number of samples in one micro-batch of all ranks."""
+        return self.micro_batch_size * (self.world_size // self.model_parallel_size)
+
+    @property
+    def global_batch_size(self) -> int:
+        """The number of samples in an optimizer step."""
+        return self.samples_per_batch * self.accumulation_steps
+
+    def at(self, world_size: int) -> BatchPlan:
+        """Return the same settings for another world size."""
+        return msgspec.structs.replace(self, world_size=world_size)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Constraints:
+    """What restricts the world size of a Trainer, apart from its global batch."""
+
+    fixed_size: str | None = None  # The reason why the world size must not change.
+    fixed_accumulation: str | None = None  # The reason why reknit must not change the accumulation.
+    epoch_samples: int | None = None  # The length of an epoch, if it ends before the dataset does.
+
+
+def usable_sizes(plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> UsableSizes:
+    """Return the world sizes at which each step has the samples of ``plan``, given the script's current settings."""
+    if constraints.fixed_size is not None:
+        return UsableSizes((plan.world_size,), constraints.fixed_size)
+    sizes = {plan.world_size}
+    if script.global_batch_size == plan.global_batch_size:
+        sizes.add(script.world_size)
+    if constraints.fixed_accumulation is not None:
+        return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation)
+    # A script that divides its batch size by the world size may have rounded the result.
+    layout = plan if plan.global_batch_size % script.micro_batch_size else script
+    batch = GlobalBatch(plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size)
+    derivable = batch.world_sizes()
+    reason = batch.reason
+    samples = constraints.epoch_samples
+    if samples is not None and samples % plan.global_batch_size:
+        derivable = tuple(size for size in derivable if samples % layout.at(size).samples_per_batch == 0)
+        reason += (
+            f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that drop_last or a limit "
+            "has shortened"
+        )
+    return UsableSizes(tuple(sorted(sizes.union(derivable))), reason)
+
+
+def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
+    """Return the accumulation that keeps the global batch of ``plan`` at the script's world size, which is usable.
+
+    Raises:
+        UsageError: If the script's settings give that global batch neither at this size nor at that of the plan.
+    """
+    unresized = script.at(plan.world_size)
+    if plan.global_batch_size not in (script.global_batch_size, unresized.global_batch_size):
+        raise UsageError(
+            f"the run began with a batch size of {plan.micro_batch_size} and an accumulation of "
+            f"{plan.accumulation_steps} at world size {plan.world_size}, but the script now sets "
+            f"{script.micro_batch_size} and {script.accumulation_steps}, which would change its global batch of "
+            f"{plan.global_batch_size} samples; no state was lost",
+            hint="restore the previous values, from which reknit derives the accumulation; to train with another "
+            "global batch, start a new run with --init-from",
+        )
+    return plan.global_batch_size // script.samples_per_batch
+
+
+def ends_interval(interval: int, *, before: int, after: int) -> bool:
+    """Return whether a count reaches a multiple of ``interval`` when it rises from ``before`` to ``after``."""
+    return after // interval > before // interval

@@ -1,0 +1,66 @@
+"""Keeps the global batch of each Trainer in a script, and reports the world sizes that permit it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from reknit.runtime.formatting import format_count
+from reknit.worker.process import usable_sizes
+
+from . import batch_plan
+from .accumulation import declared_batch
+from .batch_plan import BatchPlan, Constraints
+from .group import Group
+from .snapshots.parts import Part
+
+
+class BatchPlanner:
+    """The batch plans of the trainings of one process. A Trainer calls the methods in their order, on all ranks.
+
+    Args:
+        group: The ranks.
+        find_header: Returns the header of a saved state that has reached the training with the given number.
+
+    Attributes:
+        plans: The plan of each Trainer that has started, by the number of its training. Each snapshot includes them.
+        saved: The saved plan of the current training.
+    """
+
+    def __init__(self, group: Group, find_header: Callable[[int], Part | None]) -> None:
+        self._group = group
+        self._find_header = find_header
+        self._training = 1
+        self._script_world_size: int | None = None  # Known once the script has not adapted a Trainer to a resize.
+        self.plans: dict[int, BatchPlan] = {}
+        self.saved: BatchPlan | None = None
+
+    def prepare(self, training: int, *, has_saved_state: bool) -> None:
+        """Read the saved plan of the next training. This is collective."""
+        self._training = training
+        header = self._find_header(training) if has_saved_state else None
+        self.saved = None if header is None else header.batch_plans.get(training)
+
+    def choose(self, script: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
+        """Return the plan of the training, given the script's settings and the world size that it names, if any."""
+        if self.saved is not None:
+            return script if self.saved.world_size == script.world_size else self.saved
+        if declared_batch() is not None:  # The script has called `reknit.accumulation_steps`.
+            return script
+        return script.at(declared_world_size or self._script_world_size or script.world_size)
+
+    def apply(self, plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> int:
+        """Report the usable sizes, and return the accumulation. At an unusable size, this ends the attempt."""
+        usable = batch_plan.usable_sizes(plan, script, constraints)
+        usable_sizes.report(f"trainer-{self._training}", usable, world_size=script.world_size)
+        steps = batch_plan.accumulation_steps(plan, script)
+        self.plans[self._training] = plan
+        is_new = self.saved is None or self.saved.global_batch_size != plan.global_batch_size
+        if steps != script.accumulation_steps:
+            self._script_world_size = plan.world_size
+            self._group.report_once(
+                f"changed the Trainer's gradient accumulation from {script.accumulation_steps} to {steps}, to keep the "
+                f"global batch that it has with {format_count(plan.world_size, 'rank')}"
+            )
+        elif is_new and len(usable.sizes) > 1:
+            self._group.report_once(f"the Trainer's global batch has {format_count(plan.global_batch_size, 'sample')}")
+        return steps
