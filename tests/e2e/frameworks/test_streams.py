@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from support.framework_jobs import preloading, require, run_source
 from support.launcher_comparison import reknit_run, result_line, torchrun
 from support.launchers import Sandbox
@@ -75,7 +77,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch):
         state.seen += self.all_gather(batch).flatten().tolist()
-        if rank == 0 and len(state.seen) == 10:
+        if rank == 0 and len(state.seen) == int(os.environ["STOP"]):
             os.kill(os.getpid(), signal.SIGTERM)
         return self.layer(batch.float()).sum()
 
@@ -84,7 +86,7 @@ class Model(lightning.LightningModule):
 
 state = reknit.State(seen=[], snapshot_every=1)
 trainer = lightning.Trainer(accelerator="cpu", strategy="ddp", devices=size, max_epochs=2, barebones=True)
-reknit.lightning.attach(trainer, state, resizable=True)
+reknit.lightning.attach(trainer, state, resizable=os.environ["RESIZABLE"] == "True")
 trainer.fit(Model(), Stream())
 assert state.seen == 2 * list(range(24)), state.seen
 """
@@ -107,7 +109,9 @@ def test_litdata_yields_the_samples_of_a_fixed_size_run(sandbox: Sandbox) -> Non
     assert result_line(job.shown.splitlines()) == reference
 
 
-def test_lightning_loses_no_prefetched_batch(sandbox: Sandbox) -> None:
-    run_source(sandbox, reknit_run(2, *_FLAGS), _LIGHTNING, "actual", code=1, **preloading("lightning"))
-    resumed = run_source(sandbox, reknit_run(1, *_FLAGS), _LIGHTNING, "actual", **preloading("lightning"))
-    assert "resuming after step 5" in resumed.shown
+@pytest.mark.parametrize(("resizable", "stop"), [(True, 10), (False, 24)], ids=["declared", "between_epochs"])
+def test_lightning_loses_no_prefetched_batch(sandbox: Sandbox, resizable: bool, stop: int) -> None:
+    variables = preloading("lightning") | {"RESIZABLE": str(resizable), "STOP": str(stop)}
+    run_source(sandbox, reknit_run(2, *_FLAGS), _LIGHTNING, "actual", code=1, **variables)
+    resumed = run_source(sandbox, reknit_run(1, *_FLAGS), _LIGHTNING, "actual", code=0, **variables)
+    assert f"resuming after step {stop // 2} " in resumed.shown
