@@ -36,7 +36,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 
     tensors: tuple[StoredTensor, ...]
     items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
-    position: bytes = b""  # An encoded `nested_loops.Position`.
+    position: bytes = b""  # An encoded `frames.Position`.
     parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.

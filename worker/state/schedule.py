@@ -140,7 +140,8 @@ def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> 
 def allows_deferred_resize(measured: Measurements) -> bool:
     """Return whether a resize is waiting, and the ranks can now save a state that is valid at any world size."""
     is_transferable = measured.resize_window != ResizeWindow.LATER and not measured.accumulating
-    return bool(measured.resize_deferred) and is_transferable and not measured.postpone
+    can_save = not (measured.postpone or measured.incomplete_update)
+    return bool(measured.resize_deferred) and is_transferable and can_save
 
 
 def superseded(values: Sequence[float | None], goal: str) -> list[int]:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
     from reknit.worker.state.saved import SavedState
 
-    from .nested_loops import Frame, Loop
+    from .frames import Frame, Loop
 
 _ESTIMATED = 'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
 _INSIDE_WRAPPED_BATCH = (

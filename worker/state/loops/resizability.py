@@ -68,7 +68,8 @@ def choose_transfer(
 
 def is_enumeration(iterable: Any) -> bool:
     """Return whether an iterable is a counter or a container, possibly inside a progress bar or an adapter."""
-    if isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ())):
+    is_progress_bar = isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ()))
+    if is_progress_bar:
         iterable = iterable.iterable
     if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
         return any(isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable))

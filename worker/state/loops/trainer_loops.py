@@ -9,7 +9,8 @@ from typing import Any
 
 from reknit.runtime.errors import UsageError
 
-from .nested_loops import END, Loop, Loops
+from .frames import Loop
+from .nested_loops import END, Loops
 from .resizability import Resizable, check_declaration
 
 
