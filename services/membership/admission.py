@@ -210,14 +210,35 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
         return {}
     if log_state.scaled is None:
         return {node: count for node, count in capacities.items() if count is not None}
-    if log_state.scaled_for:  # Only autoscaling respects a node's capacity. A user may oversubscribe it.
+    # Only autoscaling respects a node's capacity. A user may oversubscribe it.
+    if log_state.scaled_for and log_state.mode == "ring":
         for name, limit in capacities.items():
             own = log_state.nodes[name].capacity or limit
             capacities[name] = own if limit is None or own is None else min(limit, own)
     limits = sizes.in_effect(log_state.attempts.size_limits, log_state.clock)
     if lift_temporary:
         limits = sizes.without_temporary(limits)
+    if log_state.scaled_for and log_state.mode == "restart":
+        return _whole_nodes(log_state, log_state.scaled, capacities, limits)
     return _distribute_usable(log_state.scaled + log_state.spec.spares, capacities, log_state.spec, limits)
+
+
+def _whole_nodes(
+    log_state: LogState, ranks: int, capacities: Mapping[str, int | None], limits: SizeLimits
+) -> dict[str, int]:
+    """Select whole nodes with at most ``ranks`` ranks, or with more if no smaller size is usable."""
+    assert log_state.spec is not None
+    attempts = log_state.attempts
+    running = attempts.latest.nodes if attempts.latest is not None else set()
+    faulty = attempts.unhealthy | attempts.dead_agents
+    nodes = sorted(capacities, key=lambda name: (name in faulty, name not in running, log_state.nodes[name].seq))
+    counts = [capacities[name] or log_state.nodes[name].nproc for name in nodes]
+    totals = [0, *itertools.accumulate(counts)]
+    permitted = (number for number in log_state.spec.permitted_node_counts if number <= len(nodes))
+    usable = [number for number in permitted if sizes.is_usable(limits, totals[number])]
+    smallest = min(usable, default=len(nodes))
+    selected = max((number for number in usable if totals[number] <= ranks), default=smallest)
+    return dict.fromkeys(nodes, 0) | dict(zip(nodes[:selected], counts, strict=False))
 
 
 def _distribute_usable(

@@ -269,7 +269,16 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
             ident = f"world/{state.job}/{proposal.generation}/{state.proposer}"
             publications.append(Publication(proposal, id=ident, expect_last=log_state.world_seq))
             return _request_publications(state, publications, now, proposal.reason)
+        case None if log_state.pending_remediations and state.local.outage_at != now:
+            spares = [report.node for report in restart_mode.available_nodes(log_state, state.local, now)]
+            if (requested := remediation.next_remediation(log_state, now + state.local.ahead, spares)) is not None:
+                publications.append(_remediation_event(state, requested))
     return _request_publications(state, publications, now, "")
+
+
+def _remediation_event(state: MembershipState, requested: DrainRequested | JobScaled) -> Publication:
+    latest_seq = state.log_state.scale_seq if isinstance(requested, JobScaled) else state.log_state.drain_seq
+    return Publication(requested, id=f"foreseen/{state.job}/{requested.alert}", expect_last=latest_seq)
 
 
 def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:
@@ -328,10 +337,7 @@ def _conclude_ring_mode(state: MembershipState, now: float) -> Decision[Membersh
         requested := remediation.next_remediation(log_state, now + state.local.ahead)
     ) is not None and not verdict.gone:
         reason = f"{requested.alert}: {requested.reason}"
-        latest_seq = log_state.scale_seq if isinstance(requested, JobScaled) else log_state.drain_seq
-        publications.append(
-            Publication(requested, id=f"foreseen/{state.job}/{requested.alert}", expect_last=latest_seq)
-        )
+        publications.append(_remediation_event(state, requested))
     if end is None and (wanted := propose_targets(state)) is not None:
         reason = "; ".join(filter(None, [reason, wanted.reason]))
         publications.append(_targets_event(state, wanted))

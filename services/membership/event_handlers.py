@@ -271,8 +271,10 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
     log_state = dataclasses.replace(log_state, generation=event.generation, world_seq=seq)
     if event.run == log_state.run and event.generation < log_state.generation_base:
         log_state = _inherit(log_state, event)
-    if event.run != log_state.run or event.mode == "restart":
+    if event.run != log_state.run:
         return log_state
+    if event.mode == "restart":
+        return remediation.forget_replacements(log_state)
     log_state = _count_break(log_state, event)
     now = {(m.worker, m.incarnation) for m in event.members}
     for member in before:

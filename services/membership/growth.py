@@ -54,10 +54,8 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
 def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) -> Growth:
     growth = log_state.growth
     match event:
-        case MilestoneReached(run=log_state.run, generation=attempt.generation):
-            growth = replace(growth, reports_steps=True)
-            if event.milestone == "first_step":
-                growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
+        case MilestoneReached(run=log_state.run, generation=attempt.generation, milestone="first_step"):
+            growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
         case AgentJoined(run=log_state.run, again=False):
             first = at
             if growth.arrivals is not None and at - growth.arrivals[1] < _arrival_window(log_state):
@@ -95,7 +93,6 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
         if survivors and not settled.has_waited and settled.stopped_at is not None:
             downtime = max(0.0, attempt.started_at - settled.stopped_at)
     return Growth(
-        reports_steps=settled.reports_steps,
         setup_seconds=settled.setup_seconds,
         has_grown=has_grown,
         backoff=settled.backoff,
@@ -145,13 +142,17 @@ def _arrival_window(log_state: LogState) -> float:
 # --------------------------------------------------------------------------------------------------------- decisions
 
 
+def _awaits_first_step(log_state: LogState) -> bool:
+    return log_state.attempts.uses_state and not log_state.growth.has_stepped
+
+
 def backoff_end(log_state: LogState, attempt: Attempt) -> float:
     """Return the time from which a running attempt may restart in order to grow."""
     growth = log_state.growth
     backoff = _total_backoff(log_state, growth)
     if not backoff:
         return attempt.started_at
-    setup_seconds = MAX_COST if growth.awaits_first_step else growth.setup_seconds
+    setup_seconds = MAX_COST if _awaits_first_step(log_state) else growth.setup_seconds
     return attempt.started_at + setup_seconds + backoff
 
 
@@ -166,10 +167,10 @@ def deferral(log_state: LogState, attempt: Attempt, waiting: Collection[str], no
     until = backoff_end(log_state, attempt)
     if backoff and now < until:
         duration = f"{backoff:.0f} s"
-        if growth.awaits_first_step:
+        if _awaits_first_step(log_state):
             duration = f"about {duration} after its next step"
         reason = f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
-        known_end = None if growth.awaits_first_step else until
+        known_end = None if _awaits_first_step(log_state) else until
         return GrowthDeferred(log_state.run, attempt.generation, tuple(sorted(waiting)), reason, known_end)
     if growth.arrivals is None or _is_full(log_state, len(attempt.nodes) + len(waiting)):
         return None

@@ -1,19 +1,21 @@
 """Applies the remediations that the monitor's alerts propose, if the run can continue safely.
 
 This requires `--predict-failures act` or `--autoscale act,...`. Remediations are applied one at a time, only while the
-ring is stable, and never leave fewer than the minimum number of nodes. Resolved alerts are dropped. If two service
+job is stable, and never leave it without a usable number of nodes. Resolved alerts are dropped. If two service
 instances decide simultaneously, compare-and-set ensures that only one decision is stored.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 
 from reknit.config.scaling_goal import parse
 from reknit.events import Alert, DrainRequested, JobScaled
 
+from . import growth, world_sizes
 from .admission import nodes_of
-from .state import LogState, put
+from .state import Attempt, LogState, put
 
 COOLDOWN = 5.0  # Minimum seconds between two remediations.
 REPLACEMENT_TIMEOUT = 300.0  # Seconds to wait for a replacement worker before the next remediation may start.
@@ -47,38 +49,82 @@ def record_replacement(log_state: LogState, worker: str) -> LogState:
     return dataclasses.replace(log_state, replacing=put(log_state.replacing, worker, known.incarnation))
 
 
-def next_remediation(log_state: LogState, now: float) -> DrainRequested | JobScaled | None:
+def forget_replacements(log_state: LogState) -> LogState:
+    """Drop the proposals to replace a rank, because a restart replaces all ranks before their alerts are cleared."""
+    pending = {incident: a for incident, a in log_state.pending_remediations.items() if a.remedy != "replace"}
+    return dataclasses.replace(log_state, pending_remediations=pending)
+
+
+def next_remediation(
+    log_state: LogState, now: float, spares: Collection[str] = ()
+) -> DrainRequested | JobScaled | None:
     """Return the drain, replacement or scaling request that an active alert calls for now, if any.
 
-    `now` is on the broker's clock.
+    `now` is on the broker's clock. `spares` are the nodes that are ready to start ranks in restart mode.
     """
     if log_state.spec is None or not log_state.pending_remediations:
         return None
     in_progress = any(process not in log_state.endings for process in log_state.replacing.items())
-    if not _is_stable(log_state) or now - log_state.remediated_at < (REPLACEMENT_TIMEOUT if in_progress else COOLDOWN):
+    if now - log_state.remediated_at < (REPLACEMENT_TIMEOUT if in_progress else COOLDOWN):
         return None
-    found = (_remediation_event(log_state, alert) for alert in log_state.pending_remediations.values())
-    return next((event for event in found if event is not None), None)
-
-
-def _remediation_event(log_state: LogState, alert: Alert) -> DrainRequested | JobScaled | None:
-    """Return the drain or scaling request that an alert proposes, or ``None`` if that action is disabled or unsafe."""
-    assert log_state.spec is not None
-    target, reason, incident = alert.target, alert.reason, alert.incident
-    acts, goal = log_state.spec.predict_failures == "act", parse(log_state.spec.autoscale)
-    if alert.remedy == "scale" and goal is not None and goal.act and _can_scale_to(log_state, target):
-        return JobScaled(workers=int(target), reason=reason, alert=incident)
-    if alert.remedy == "replace" and acts and _is_member(log_state, target) and not _has_joining_workers(log_state, ""):
-        return DrainRequested(target=target, reason=reason, replace=True, alert=incident)
-    if alert.remedy == "drain" and acts and _can_drain(log_state, target):
-        return DrainRequested(target=target, reason=reason, alert=incident)
+    for alert in log_state.pending_remediations.values():
+        if _is_enabled(log_state, alert) and _is_safe(log_state, alert, spares, now):
+            if alert.remedy == "scale":
+                return JobScaled(workers=int(alert.target), reason=alert.reason, alert=alert.incident)
+            is_replacement = alert.remedy == "replace"
+            return DrainRequested(alert.target, alert.reason, replace=is_replacement, alert=alert.incident)
     return None
 
 
-def _can_scale_to(log_state: LogState, workers: str) -> bool:
+def _is_enabled(log_state: LogState, alert: Alert) -> bool:
+    assert log_state.spec is not None
+    if alert.remedy != "scale":
+        return log_state.spec.predict_failures == "act"
+    goal = parse(log_state.spec.autoscale)
+    return goal is not None and goal.act and alert.target.isdecimal()
+
+
+def _is_safe(log_state: LogState, alert: Alert, spares: Collection[str], now: float) -> bool:
+    if (attempt := log_state.attempts.latest) is not None:
+        return _is_training_with_state(log_state, attempt) and _can_restart_for(log_state, attempt, alert, spares, now)
+    if not _is_stable(log_state):
+        return False
+    if alert.remedy == "scale":
+        return _can_scale_to(log_state, int(alert.target))
+    if alert.remedy == "replace":
+        return _is_member(log_state, alert.target) and not _has_joining_workers(log_state, "")
+    return _can_drain(log_state, alert.target)
+
+
+# --------------------------------------------------------------------------------------------------------- restart mode
+
+
+def _is_training_with_state(log_state: LogState, attempt: Attempt) -> bool:
+    """Return whether a planned restart would lose no step, and no other change is in progress."""
+    is_ending = attempt.stopping or attempt.planned or attempt.exits or attempt.has_failed or log_state.stop is not None
+    is_resizing = attempt.plan.layout or attempt.plan.requests or any(map(log_state.is_leaving, attempt.members))
+    return log_state.growth.has_stepped and not is_ending and not is_resizing
+
+
+def _can_restart_for(log_state: LogState, attempt: Attempt, alert: Alert, spares: Collection[str], now: float) -> bool:
+    if alert.remedy == "scale":
+        # New nodes would be idle until the end of the backoff.
+        return int(alert.target) <= len(attempt.members) or now >= growth.backoff_end(log_state, attempt)
+    if alert.remedy == "replace":
+        return any(member.worker == alert.target for member in attempt.members)
+    node = log_state.nodes.get(alert.target)
+    if node is None or node.left or node.draining:
+        return False
+    return world_sizes.has_alternative(log_state, attempt.nodes.union(spares) - {alert.target}, now)
+
+
+# ------------------------------------------------------------------------------------------------------------ ring mode
+
+
+def _can_scale_to(log_state: LogState, workers: int) -> bool:
     """Return whether the job can be scaled to this number of workers, and no worker is currently joining."""
     slots, minimum = log_state.terms.slots if log_state.terms else 0, log_state.spec.min_nodes if log_state.spec else 1
-    return workers.isdecimal() and minimum <= int(workers) <= slots and not _has_joining_workers(log_state, "")
+    return minimum <= workers <= slots and not _has_joining_workers(log_state, "")
 
 
 def _is_stable(log_state: LogState) -> bool:

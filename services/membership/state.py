@@ -126,7 +126,6 @@ class Attempt:
 class Growth:
     """What the resizes of a run have cost. Times are on the broker's clock. See ``growth.py``."""
 
-    reports_steps: bool = False  # Whether the script uses `reknit.State`.
     setup_seconds: float = 0.0  # The latest measurement of the time from the start of the ranks until they train.
     has_grown: bool = False  # Whether any restart has admitted a node.
     backoff: float = 0.0  # The seconds of backoff that remained when the previous attempt ended.
@@ -142,11 +141,6 @@ class Growth:
     arrivals: tuple[float, float] | None = None  # The first and the latest time of a series of arrivals.
     announced: GrowthDeferred | None = None
     announcements: int = 0
-
-    @property
-    def awaits_first_step(self) -> bool:
-        """Whether the latest attempt is known to be in its setup."""
-        return self.reports_steps and not self.has_stepped
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
+import statistics
 from collections.abc import Iterable
 
 from reknit.config.scaling_goal import Goal, parse
-from reknit.events import NodesRequested
+from reknit.events import NodesRequested, Workload
+from reknit.run import sizes
 from reknit.runtime.formatting import format_count
 from reknit.service_runner.reducer_types import Publication
 from reknit.status.alerts import AlertType
@@ -14,14 +17,16 @@ from reknit.status.status import GONE
 from .alerting import Finding
 from .providers.provider import ProviderRequest
 from .rules.rule import Rule
-from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, choose
+from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, Choice, ScalingState, choose
 from .state import View
+from .throughput import ThroughputModel
 
 SETTLE_SECONDS = 20.0  # Seconds after a membership change during which step times are not measured.
 SCALE_UP_DELAY = 30.0  # Seconds for which more workers must be better before scaling up is recommended.
 SCALE_DOWN_DELAY = 300.0  # Seconds for which fewer workers must be better before scaling down is recommended.
 NODE_REQUEST_RETRY = 300.0  # Seconds after which a request for nodes is repeated if it has not been met.
 NODE_RELEASE_DELAY = 60.0  # Seconds after a request for nodes during which no node is released.
+NO_STATE_DELAY = 60.0  # Seconds for which ranks may run without `reknit.State` before an alert explains the effect.
 MEMORY_HEADROOM = 1.25  # Memory needed for a new worker, as a multiple of the largest worker's memory.
 
 
@@ -31,10 +36,58 @@ def is_steady(view: View, now: float) -> bool:
     if status.world is None or status.world.status != "running" or now - status.changed < SETTLE_SECONDS:
         return False
     members = status.members
+    if status.mode == "restart":
+        return _workload(view) is not None and all(w.state == "active" for w in members)
     if any(w.state == "leaving" or not w.current for w in members):
         return False
     inside = {w.worker for w in members}
     return all(name in inside or w.state in GONE or w.state == "refused" for name, w in status.workers.items())
+
+
+def _workload(view: View) -> Workload | None:
+    world = view.status.world
+    return None if world is None else view.scalings.throughput.workload(world.generation)
+
+
+def measure(view: View, now: float) -> ScalingState:
+    """Return the autoscaler's state with the current speed of a steady job."""
+    status = view.status
+    if status.mode == "ring":
+        return view.scalings.measured(view.recent_heartbeats(now), status.slots, now)
+    workload = _workload(view)
+    if workload is None or status.reported.step is None or status.reported.step_seconds is None:
+        return view.scalings
+    throughput = view.scalings.throughput.observed(len(status.members), status.reported.step, workload.step_work, now)
+    return dataclasses.replace(view.scalings, throughput=throughput)
+
+
+def _usable_sizes(view: View, now: float) -> list[int]:
+    """Return the world sizes of whole nodes at which a job in restart mode can run, at least after the epoch."""
+    spec = view.status.spec
+    assert spec is not None
+    limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, now + view.ahead))
+    permitted = (nodes * spec.nproc_per_node for nodes in spec.permitted_node_counts)
+    return [size for size in permitted if sizes.is_usable(limits, size)]
+
+
+def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
+    status = view.status
+    if status.mode == "ring":
+        return choose(goal, view.scalings.speed, bounds, max(status.steps - status.committed, 0), now + view.ahead)
+    workload = _workload(view)
+    assert workload is not None
+    throughput = view.scalings.throughput
+    step_times = throughput.step_times(workload.step_work)
+    usable = _usable_sizes(view, now)
+    allowed = [size for size in usable if bounds.least <= size <= bounds.most]
+    if not allowed or bounds.now not in step_times:
+        return None
+    # The slowest rank waits only for communication.
+    waits = (heartbeat.waits for heartbeat in view.recent_heartbeats(now) if heartbeat.waits is not None)
+    waiting = min((statistics.fmean(window.waiting for window in one.windows) for one in waits), default=0.0)
+    model = ThroughputModel(step_times, usable, waiting)
+    bounds = dataclasses.replace(bounds, least=allowed[0], most=allowed[-1])
+    return choose(goal, model, bounds, throughput.remaining_steps() or 0, now + view.ahead)
 
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
@@ -42,11 +95,14 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
     goal, status = goal_of(view), view.status
     if goal is None:
         return ()
+    if view.lacks_state and status.members:
+        reason = "--autoscale has no effect, because the script has not started a loop of reknit.State"
+        hint = "if the script has finished its setup, add reknit.State, so that a resize loses no steps"
+        return (Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),)
     if not is_steady(view, now) or now + view.ahead - view.scalings.manually_scaled_at < MANUAL_OVERRIDE_SECONDS:
         return None
     bounds = bounds_of(view, goal)
-    left = max(status.steps - status.committed, 0)
-    choice = choose(goal, view.scalings.speed, bounds, left, now + view.ahead)
+    choice = _choose(view, goal, bounds, now)
     if choice is None:
         return ()
     nodes = nodes_for(choice.workers, bounds, view)
@@ -82,11 +138,16 @@ def bounds_of(view: View, goal: Goal) -> Bounds:
     if view.has_provider and spec is not None:
         most += max(spec.max_nodes - len(capacities), 0) * per_node
     active = sum(w.heartbeat is not None and w.heartbeat.slots > 0 for w in view.status.members)
+    if view.status.mode == "restart":
+        active = len(view.status.members)
     return Bounds(active, least, min(most, goal.most or most), per_node)
 
 
 def node_capacities(view: View) -> dict[str, int]:
     """Return how many workers each node can run, limited by its CPUs or accelerators and by its free memory."""
+    spec = view.status.spec
+    if spec is not None and spec.mode == "restart":  # A script may depend on its number of ranks per node.
+        return {name: spec.nproc_per_node for name, node in view.status.nodes.items() if node.up}
     found = {}
     largest = max((w.heartbeat.rss for w in view.status.members if w.heartbeat is not None), default=0)
     for name, node in view.status.nodes.items():
@@ -128,20 +189,35 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     node_count = len(node_capacities(view))
     before = scaling.asked.nodes if scaling.asked is not None else node_count
     # Without any node, the capacity of a node is unknown, so keep the previous request.
-    nodes = min(nodes_for(scaling.wanted, bounds_of(view, goal), view), spec.max_nodes) if node_count else before
+    workers = _workers_to_provide(view, now)
+    nodes = before
+    if node_count and workers is not None:
+        nodes = min(nodes_for(workers, bounds_of(view, goal), view), spec.max_nodes)
     overdue = now + view.ahead - scaling.asked_at > NODE_REQUEST_RETRY and nodes != node_count
     # A node that has just joined may have no workers yet, and must not be released for that reason.
     too_early = now + view.ahead - scaling.asked_at < NODE_RELEASE_DELAY or not is_steady(view, now)
     if (nodes == before and not overdue) or (nodes < node_count and too_early):
         return ()
     current = f"the job has {node_count}"
-    reason = f"{format_count(nodes, 'node')} needed for {format_count(scaling.wanted, 'worker')}; {current}"
+    reason = f"{format_count(nodes, 'node')} needed for {format_count(workers or scaling.wanted, 'worker')}; {current}"
     event = NodesRequested(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id)
     return (
         Publication(
             event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}", expect_last=scaling.asked_seq
         ),
     )
+
+
+def _workers_to_provide(view: View, now: float) -> int | None:
+    """Return the number of workers for which the job needs nodes, or None to keep the previous request."""
+    wanted = view.scalings.wanted
+    if view.status.mode == "ring":
+        return wanted
+    if not is_steady(view, now):
+        return None
+    # A node is released only after the job has trained without it.
+    running = len(view.status.members)
+    return max(wanted, running) if wanted in _usable_sizes(view, now) else running
 
 
 def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
@@ -154,4 +230,11 @@ def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
     return (ProviderRequest(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),)
 
 
-RULES = (Rule((AlertType.SCALING_RECOMMENDED,), scale, clears_at_end=True, heartbeat_seconds=SETTLE_SECONDS),)
+RULES = (
+    Rule(
+        (AlertType.SCALING_UNAVAILABLE, AlertType.SCALING_RECOMMENDED),
+        scale,
+        clears_at_end=True,
+        heartbeat_seconds=SETTLE_SECONDS,
+    ),
+)

@@ -111,8 +111,7 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     """Evaluate all alert rules, and return the new state and the events to publish."""
     view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
-        scalings = view.scalings.measured(view.recent_heartbeats(now), view.status.slots, now)
-        view = dataclasses.replace(view, scalings=scalings)
+        view = dataclasses.replace(view, scalings=autoscaler.measure(view, now))
     findings: list[Finding] = []
     evaluated: set[AlertType] = set()
     for rule in ALL_RULES:

@@ -7,8 +7,10 @@ import statistics
 from collections.abc import Mapping, Sequence
 
 from reknit.config.scaling_goal import Goal
-from reknit.events import Event, JobScaled, NodesRequested, WorkerHeartbeat
+from reknit.events import Event, JobScaled, MilestoneReached, NodesRequested, WorkerHeartbeat
 from reknit.status.status import Status
+
+from .throughput import MEASUREMENT_TTL, Throughput, ThroughputModel
 
 # -------------------------------------------------------------------------------------------------- The step time model
 # A step has a fixed number of slots, so more workers help only if the busiest worker gets fewer slots: 8 slots take as
@@ -18,7 +20,6 @@ from reknit.status.status import Status
 
 
 SMOOTHING = 0.9  # Weight of the previous value in the exponential moving averages.
-MEASUREMENT_TTL = 6 * 3600.0  # Seconds after which an overhead measurement expires.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,12 +68,19 @@ class StepTimeModel:
         """Return the candidate worker counts for autoscaling, in the range from `least` to `most`.
 
         The candidates are `least` and every count whose predicted step time is lower than that of the preceding count.
+        There are none before the first measurement.
         """
+        if self.slot_seconds <= 0:
+            return []
         return [
             n
             for n in range(least, min(most, self.slots) + 1)
             if n == least or max_slots_per_worker(self.slots, n) < max_slots_per_worker(self.slots, n - 1)
         ]
+
+
+SpeedModel = StepTimeModel | ThroughputModel
+"""The models of ring mode and of restart mode, which have the same methods for predictions."""
 
 
 def max_slots_per_worker(slots: int, workers: int) -> int:
@@ -91,6 +99,7 @@ class ScalingState:
     """The autoscaler's state for one run: its step time model and the latest scaling requests."""
 
     speed: StepTimeModel = dataclasses.field(default_factory=StepTimeModel)
+    throughput: Throughput = dataclasses.field(default_factory=Throughput)  # Replaces `speed` in restart mode.
     manually_scaled_at: float = float("-inf")  # When a user last scaled the job, on the broker's clock.
     wanted: int = 0  # Worker count that the autoscaler last set, or 0 if there is none or a user has overridden it.
     asked: NodesRequested | None = None  # The latest request for nodes.
@@ -111,6 +120,8 @@ class ScalingState:
                     wanted=event.workers if alert else 0,
                     manually_scaled_at=self.manually_scaled_at if alert else at,
                 )
+            case MilestoneReached(run=after.run, milestone="first_step"):
+                return dataclasses.replace(self, throughput=Throughput(self.throughput.by_size, event))
             case NodesRequested():
                 return dataclasses.replace(self, asked=event, asked_at=at, asked_seq=max(seq, self.asked_seq))
         return self
@@ -149,7 +160,7 @@ class Choice:
     reason: str
 
 
-def choose(goal: Goal, speed: StepTimeModel, bounds: Bounds, left: int, now: float) -> Choice | None:
+def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, left: int, now: float) -> Choice | None:
     """Return the recommended number of workers, or None if the current number is adequate or nothing is measured yet.
 
     Args:
@@ -161,7 +172,7 @@ def choose(goal: Goal, speed: StepTimeModel, bounds: Bounds, left: int, now: flo
     """
     most = max(bounds.most, bounds.least)
     useful = speed.candidate_counts(bounds.least, most)
-    if speed.slot_seconds <= 0 or not useful:
+    if not useful:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
     current = min(max(bounds.now, bounds.least), most)
@@ -177,7 +188,7 @@ def choose(goal: Goal, speed: StepTimeModel, bounds: Bounds, left: int, now: flo
     return found if found is not None and found.workers != bounds.now else None
 
 
-def _choose_by_efficiency(share: float, speed: StepTimeModel, useful: list[int], current: int) -> Choice | None:
+def _choose_by_efficiency(share: float, speed: SpeedModel, useful: list[int], current: int) -> Choice | None:
     """Choose the largest worker count whose parallel efficiency is at least `share`."""
     more = [n for n in useful if n > current and speed.efficiency(n) >= share + SLACK / 2]
     if more:
@@ -193,7 +204,7 @@ def _choose_by_efficiency(share: float, speed: StepTimeModel, useful: list[int],
     return Choice(n, summary + (f" and take {slower:.1f} times as long" if slower > 1.05 else " at the same speed"))
 
 
-def _meet_deadline(seconds: float, speed: StepTimeModel, useful: list[int], current: int, left: int) -> Choice | None:
+def _meet_deadline(seconds: float, speed: SpeedModel, useful: list[int], current: int, left: int) -> Choice | None:
     """Choose the smallest worker count that completes the remaining steps within `seconds`."""
     if left <= 0:
         return None
@@ -209,7 +220,7 @@ def _meet_deadline(seconds: float, speed: StepTimeModel, useful: list[int], curr
     return Choice(n, f"{summary}; {n} would need {_format_duration(needs[n])}")
 
 
-def _choose_by_cost(speed: StepTimeModel, useful: list[int], current: int, per_node: int) -> Choice | None:
+def _choose_by_cost(speed: SpeedModel, useful: list[int], current: int, per_node: int) -> Choice | None:
     """Choose the worker count with the lowest node time per step. Ties are broken by step time."""
     cost = {n: -(-n // per_node) * speed.step_seconds(n) for n in {*useful, current}}
     n = min(useful, key=lambda n: (cost[n], -n))

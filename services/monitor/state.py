@@ -162,6 +162,11 @@ class View:
         """The active alerts, according to the event log."""
         return self.status.alerts
 
+    @property
+    def lacks_state(self) -> bool:
+        """Whether the job is in restart mode, and its script has not started a loop of ``reknit.State``."""
+        return self.status.mode == "restart" and self.status.reported.step is None
+
     def report(self) -> dict[str, Any]:
         """Compute the job's report, which docs/reference/report.md describes.
 

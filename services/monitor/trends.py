@@ -6,7 +6,7 @@ import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
 
-from reknit.events import DrainRequested, Event, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events import DrainRequested, Event, MilestoneReached, NodeHeartbeat, WorkerHeartbeat, WorldChanged
 from reknit.status.alerts import AlertType
 from reknit.status.status import Status
 
@@ -101,8 +101,17 @@ class HealthSignals:
         if isinstance(heartbeat, NodeHeartbeat):
             known = self.disks.get(heartbeat.node, Trend())
             trend = known.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else known
-            return self if trend is known else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
-        if heartbeat.rss <= 0 or not heartbeat.current or heartbeat.phase in ("starting", "sync"):
+            signals = self if trend is known else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
+            for rank in heartbeat.ranks if _is_training(heartbeat) else ():
+                signals = signals.with_memory(rank, now)
+            return signals
+        if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
+            return self
+        return self.with_memory(heartbeat, now)
+
+    def with_memory(self, heartbeat: WorkerHeartbeat, now: float) -> HealthSignals:
+        """Record the memory use of a worker that is training."""
+        if heartbeat.rss <= 0:
             return self
         known = self.memory.get(heartbeat.worker, Trend())
         trend = known.add(now, heartbeat.rss)
@@ -116,6 +125,10 @@ class HealthSignals:
         if after.run != before.run:
             return HealthSignals()
         match event:
+            case WorldChanged(mode="restart"):
+                return dataclasses.replace(self, memory={})
+            case MilestoneReached(milestone="first_step"):  # Collectives during the setup may have started a trend.
+                return dataclasses.replace(self, memory={})
             case WorldChanged():
                 nodes = {m.worker: m.node for m in event.members}
                 recent = (b for b in self.breaks if at - b.at < LINK_FAILURE_WINDOW)
@@ -137,6 +150,14 @@ class HealthSignals:
     def _without(self, workers: Iterable[str]) -> HealthSignals:
         memory = {w: trend for w, trend in self.memory.items() if w not in workers}
         return dataclasses.replace(self, memory=memory)
+
+
+def _is_training(heartbeat: NodeHeartbeat) -> bool:
+    """Return whether the ranks of a node in restart mode complete steps, or collectives if they count no steps."""
+    progress = heartbeat.progress
+    if progress is None:
+        return False
+    return bool(progress.collective_rate if progress.step is None else progress.step_seconds)
 
 
 def _broken_links(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tuple[LinkFailure, ...]:

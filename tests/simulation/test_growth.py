@@ -109,6 +109,7 @@ def training_share(up: int, down: int, *, new_names: bool, is_reported: bool, se
     return job.trained / (cycles * (up + down))
 
 
+@pytest.mark.slow
 def test_flapping_node_prevents_training_only_without_the_backoff() -> None:
     flapping = {"new_names": True, "is_reported": False, "seconds": 900}
     assert training_share(25, 5, **flapping) > 0.65

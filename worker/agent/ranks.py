@@ -670,6 +670,8 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
     values = {
         "--init-from": spec.init_from,
         "--rollback-to or --skip-steps": spec.history.pending,
+        "--autoscale": spec.autoscale,
+        "--predict-failures act": spec.predict_failures == "act",
         "--keep-best": spec.keep_best,
         "--keep-every": spec.keep_every,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,

@@ -105,9 +105,9 @@ class Coordinator:
         self._step_counter = StepCounter()
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
         reporter = agent if self.group.rank == 0 else None
-        self._milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
+        self.milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
         attached = HistoryRequests(self.group, agent, attached, self._context, is_trainer=is_trainer).apply()
-        self._milestones.reached = attached.reached_step
+        self.milestones.reached = attached.reached_step
         checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         self._intervals = schedule.Intervals(checkpoints=checkpoints)
         self._snapshot_count = 0
@@ -301,7 +301,7 @@ class Coordinator:
     def restored(self) -> None:
         """Record that the loops have returned to their saved position. Only the first call has an effect."""
         if not self.trainings.is_skipped:
-            self._milestones.restored(self._step)
+            self.milestones.restored(self._step)
 
     def report_difference(self, reason: str) -> None:
         """Report that the resume differs on this rank. The next coordination point publishes the verdict.
@@ -501,8 +501,8 @@ class Coordinator:
         self._checkpoint_step, age = self._checkpoints.latest_step_and_age()
         self._checkpoint_at -= age
         reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
-        self._milestones.reached = max(self._milestones.reached, reached)
-        repeated = format_count(self._milestones.reached - saved.step, "completed step")
+        self.milestones.reached = max(self.milestones.reached, reached)
+        repeated = format_count(self.milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
         self._check.start(saved, {} if saved.resized else copies[self.group.rank].digests)
 
@@ -530,7 +530,7 @@ class Coordinator:
 
     def _publish_completed(self, step: int) -> None:
         self._step_counter.store(step)
-        self._milestones.step_completed(step)
+        self.milestones.step_completed(step)
         self._memory.record(step, None)
 
     def _is_recorded(self, step: int) -> bool:

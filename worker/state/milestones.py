@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from reknit.events import Milestone, MilestoneReached
+from reknit.events import Milestone, MilestoneReached, Workload
 from reknit.worker.process import agent_channel, step_counter
 
 
@@ -23,6 +23,8 @@ class Milestones:
         self._agent, self._run, self._generation, self._counter = agent, run, attached.generation, counter
         self.reached = attached.reached_step
         """The highest number of steps that an earlier attempt has completed."""
+        self.workload: Workload | None = None
+        """The workload, which the loops set before they count the first step."""
         self._restored_step: int | None = None
         self._send("setup", 0)
 
@@ -49,6 +51,7 @@ class Milestones:
             step=step,
             repeated_steps=repeated_steps,
             saving_seconds=step_counter.read(self._counter).saving_before,
+            workload=self.workload,
         )
         with suppress(OSError):
             agent_channel.send(self._agent, agent_channel.MilestonePassed(event))

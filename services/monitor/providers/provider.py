@@ -27,7 +27,7 @@ class ProviderRequest:
         """The `reknit run` arguments for an additional node, except `--job` and `--node`."""
         spec = self.spec
         flags = ["--ring"] if spec.mode == "ring" else []
-        flags += ["--nnodes", f"{spec.min_nodes}:{spec.max_nodes}", "--nproc-per-node", str(spec.nproc_per_node)]
+        flags += ["--nnodes", spec.nnodes, "--nproc-per-node", str(spec.nproc_per_node)]
         flags += ["--run-id", spec.run]  # Prevents a late node from starting a new run.
         flags += ["--threads", str(self.threads)] if self.threads else []
         flags += ["--slots", str(spec.slots)] if spec.slots else []

@@ -5,8 +5,10 @@ The monitor only includes the action in the alert. The membership service perfor
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TypedDict
 
+from reknit.run import sizes
 from reknit.services.monitor.alerting import Remedy
 from reknit.services.monitor.state import View
 
@@ -21,18 +23,28 @@ class Remediation(TypedDict):
 
 def replace(view: View, worker: str) -> Remediation:
     """Return the alert fields that propose replacing a worker."""
-    suggestion = (
-        "the worker will be replaced automatically" if _is_automatic(view) else f"reknit drain {worker} --replace"
-    )
+    action = "the worker will be replaced" if view.status.mode == "ring" else "the ranks will be restarted"
+    suggestion = _suggestion(view, f"reknit drain {worker} --replace", f"{action} automatically")
     return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
 
 def drain(view: View, node: str, fallback: str = "") -> Remediation:
     """Return the alert fields that propose draining a node, or the suggestion `fallback` if the job needs the node."""
-    if view.status.spec is None or not can_remove_node(view, node):
-        return Remediation(suggestion=fallback, remedy="", target="")
-    suggestion = f"{node} will be drained automatically" if _is_automatic(view) else f"reknit drain {node}"
-    return Remediation(suggestion=suggestion, remedy="drain", target=node)
+    automatic = f"{node} will be drained automatically"
+    if view.status.spec is not None and can_remove_node(view, node):
+        return Remediation(suggestion=_suggestion(view, f"reknit drain {node}", automatic), remedy="drain", target=node)
+    if view.status.mode == "restart" and _is_automatic(view):  # A spare may join while the alert is active.
+        postponed = f"{fallback}; {automatic} once the job has a usable size without it"
+        return Remediation(suggestion=_suggestion(view, fallback, postponed), remedy="drain", target=node)
+    return Remediation(suggestion=fallback, remedy="", target="")
+
+
+def _suggestion(view: View, manual: str, automatic: str) -> str:
+    if not _is_automatic(view):
+        return manual
+    if view.lacks_state:
+        return f"{manual} (reknit does not act by itself, because a restart without reknit.State would lose steps)"
+    return automatic
 
 
 def _is_automatic(view: View) -> bool:
@@ -41,6 +53,12 @@ def _is_automatic(view: View) -> bool:
 
 
 def can_remove_node(view: View, node: str) -> bool:
-    """Return whether the job would still have its minimum number of nodes without `node`."""
+    """Return whether the job would still have a usable number of nodes without `node`."""
+    spec = view.status.spec
+    if spec is not None and spec.mode == "restart":
+        workers = view.status.workers.values()
+        ranks = list(Counter(w.node for w in workers if w.node != node and w.state in ("active", "spare")).values())
+        possible = (sum(ranks[:nodes]) for nodes in spec.permitted_node_counts if nodes <= len(ranks))
+        return any(sizes.is_usable(view.status.size_limits, size) for size in possible)
     others = {w.node for w in view.status.members if w.state != "leaving"} - {node}
     return len(others) >= max(1, view.status.spec.min_nodes if view.status.spec else 1)

@@ -44,7 +44,7 @@ OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
     "Gradient exchange": ("reduction", "reduction_servers", "gradient_dtype"),
     "Checkpoints": (),
     "Failure detection": ("stuck_after", "gossip", "predict_failures"),
-    "Scaling and preemption": ("last_call", "discover", "preempt_url", "preempt_file"),
+    "Scaling and preemption": ("last_call", "autoscale", "discover", "preempt_url", "preempt_file"),
     "Job": (),
     "Node": (),
     "Data cache": ("data_dir", "data_size"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import datetime
 from typing import Any
 
 from reknit.leases import progress as leases
@@ -65,7 +65,7 @@ def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         return []
     text = format_names(deferred["nodes"], 4)
     if deferred["until"] is not None:
-        text += time.strftime(" until %T", time.localtime(deferred["until"]))
+        text += datetime.datetime.fromtimestamp(deferred["until"]).astimezone().strftime(" until %T")
     return [("waiting", f"{text}, because {deferred['reason']}")]
 
 

@@ -285,16 +285,16 @@ class JobSettings:
     predict_failures: Literal["suggest", "act"] = _setting(
         "suggest",
         "Response to a predicted failure of a worker or node. `suggest` raises an alert that recommends a fix, such "
-        "as replacing the worker, and `act` applies that fix (ring mode only).",
+        "as replacing the worker, and `act` applies that fix. In restart mode, `act` needs reknit.State.",
         modes=BOTH,
-        value_modes={"act": RING},
         metavar="suggest|act",
     )
     autoscale: ScalingGoal = _setting(
         "",
         "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or `cost`. By default, "
-        "reknit only suggests a number. Add the prefix `act,` to scale automatically.",
-        modes=RING,
+        "reknit only suggests a number. Add the prefix `act,` to scale automatically. In restart mode, this needs "
+        "reknit.State, and adds or removes whole nodes.",
+        modes=BOTH,
         metavar="GOAL",
     )
     last_call: NonNegativeFloat = _setting(
@@ -608,10 +608,10 @@ class MonitorSettings:
         "",
         "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
         "kubernetes:statefulset/NAME or command:PATH.",
-        modes=RING,
+        modes=BOTH,
     )
     provider_jobs: Names = _exported(
-        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.", modes=RING
+        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.", modes=BOTH
     )
     monitor_host: str = _exported(
         "", "Address on which the dashboard and the metrics are served. Default: the loopback address.", modes=BOTH

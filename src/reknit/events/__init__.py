@@ -86,6 +86,7 @@ from .job import (
     RunRefused,
     RunRemembered,
     RunRequested,
+    Workload,
 )
 from .lease import (
     FailedShard,

@@ -220,6 +220,13 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
 
 
+class Workload(Part, frozen=True):
+    """Describes the steps of an attempt, so that its speed can be compared with that at another world size."""
+
+    step_work: float  # The work of one step on all ranks, in a unit that does not depend on the world size.
+    remaining_steps: int | None = None  # The number of steps until the outermost loop ends, if it is known.
+
+
 class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     """Reports that rank 0 has completed one part of a start or restart with `reknit.State`."""
 
@@ -229,6 +236,7 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     step: int  # The number of completed steps, once the state has been restored.
     repeated_steps: int = 0  # With `restore`, the number of the following steps that an earlier attempt has completed.
     saving_seconds: float = 0.0  # Seconds for which saving has blocked the rank in this attempt.
+    workload: Workload | None = None  # Set from `first_step` on.
 
 
 class JobUnverified(Event, frozen=True, tag="job.unverified"):

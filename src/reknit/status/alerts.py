@@ -354,6 +354,13 @@ class AlertType(enum.Enum):
         "continues, but copies of the output are dropped.",
         action="Free space or repair the file system. For later jobs, set `REKNIT_HOME` to a different directory.",
     )
+    SCALING_UNAVAILABLE = AlertDefinition(
+        name="scaling-recommended",
+        variant="unavailable",
+        severity="info",
+        description="A job in restart mode has an `--autoscale` goal, but its script does not report any steps.",
+        action="Use `reknit.State`, without which reknit can neither measure the job nor resize it safely.",
+    )
     SCALING_RECOMMENDED = AlertDefinition(
         name="scaling-recommended",
         severity="info",

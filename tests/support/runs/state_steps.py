@@ -11,10 +11,23 @@ from pathlib import Path
 from support.agents import until
 from support.launcher_comparison import SCRIPTS, torchrun
 from support.launchers import Sandbox
-from support.runs.step_notes import StepLog, wait_until_training_together
+from support.runs.step_notes import SLOTS, Step, StepLog, wait_until_training_together
 from support.timeouts import TIMEOUT
 
 STATE_SCRIPT = SCRIPTS / "state_step_log.py"
+
+
+def long_state_script() -> str:
+    """Return the source of the script, with more steps than any test waits for."""
+    return STATE_SCRIPT.read_text().replace("STEPS, SLOTS = 240,", "STEPS, SLOTS = 10_000,")
+
+
+def assert_each_step_ran_once(records: list[Step]) -> None:
+    """Assert that the ranks have together computed exactly one global batch for each step."""
+    micro_batches: collections.Counter[int] = collections.Counter()
+    for record in records:
+        micro_batches[record.step] += record.slots
+    assert micro_batches == dict.fromkeys(range(len(micro_batches)), SLOTS)
 
 
 def wait_for_restart(step_log: StepLog, previous: set[str]) -> set[str]:

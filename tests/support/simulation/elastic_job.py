@@ -94,6 +94,7 @@ class ElasticJob:
         self._active_seconds += 1
         self.trained += self._active_seconds > self._setup
         if self._uses_state and self._active_seconds == self._setup:
+            self.service.publish(events.MilestoneReached("r", self.world.generation, "restore", self.trained))
             self.service.publish(events.MilestoneReached("r", self.world.generation, "first_step", self.trained))
 
     def _stop(self) -> None:

@@ -15,10 +15,8 @@ ONE_MODE = pytest.mark.parametrize(
     ("ring", "name", "value", "shown"),
     [
         (True, "spares", "2", "--spares"),
-        (True, "autoscale", "act,cost", "--autoscale"),
         (True, "verify_weights", True, "--verify-weights"),  # This is the default, but restart mode does not verify.
         (True, "shared_memory", False, "--no-shared-memory"),
-        (True, "predict_failures", "act", "--predict-failures act"),
         (True, "labels", "speed=0.5", "--label speed=0.5"),
         (False, "tee", "3", "--tee"),
         (False, "hang_alert_after", "5", "--hang-alert-after"),

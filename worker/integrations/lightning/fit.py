@@ -261,10 +261,21 @@ class Fit:
                     "reknit.lightning.attach does not support replacing the optimizers during training",
                     hint="create all optimizers in configure_optimizers, or call fit once for each stage",
                 )
-            self._loops().step_completed(irregular=not started)
+            self._loops().step_completed(irregular=not started, remaining_steps=self._remaining_steps(started))
         self._has_uncounted_batch = True
         self._loops().start_step()
         original(fetcher)
+
+    def _remaining_steps(self, started_batches: int) -> int | None:
+        """Return the number of steps until ``max_steps`` or ``max_epochs``, or None if neither determines it."""
+        trainer = self._trainer
+        limits = []
+        if trainer.max_steps >= 0:
+            limits.append(int(trainer.max_steps - trainer.global_step))
+        if trainer.max_epochs is not None and trainer.max_epochs >= 0 and isinstance(trainer.num_training_batches, int):
+            batches = (trainer.max_epochs - trainer.current_epoch) * trainer.num_training_batches - started_batches
+            limits.append(int(batches // trainer.accumulate_grad_batches))
+        return min(limits, default=None)
 
     def _end_training(self, original: Callable[[], None]) -> None:
         if self._phase is _Phase.RESUMING:

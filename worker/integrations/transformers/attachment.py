@@ -283,7 +283,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._counted_step = self._trainer.state.global_step
             self._record_time()
             irregular, self._was_irregular = is_first or self._was_irregular, False
-            self._loops.step_completed(irregular=irregular)
+            remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
+            self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
         self._loops.start_step()
         return self._fetch(self._batches, *args, **kwargs)
 

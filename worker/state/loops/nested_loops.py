@@ -28,7 +28,7 @@ from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.verification.restore_check import check_restored
 
-from . import accelerate_loaders, skipping, wrapped_loaders
+from . import accelerate_loaders, skipping, workload, wrapped_loaders
 from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .data_order import DRAWS_GLOBALLY, DataOrder, OrderContext
 from .frames import Frame, Loop, Moment, Position
@@ -95,6 +95,7 @@ class Loops:
         self.prepare_trainer = coordinator.prepare_trainer
         self.batch_planner = coordinator.batch_planner
         self.guard = coordinator.guard
+        self.milestones = coordinator.milestones
         self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
 
     def is_looping_over(self, items: Items) -> bool:
@@ -250,6 +251,9 @@ class Loops:
     def complete_step(self, *, first: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
         self._changes.step_completed(self._items)
+        if self.milestones.workload is None and self._open:
+            positions = [(loop.iterable, loop.remaining) for loop in self._open]
+            self.milestones.workload = workload.of_loops(positions, self.group.size)
         # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
         earlier_epochs = (
             self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
+from reknit.events import Workload
 from reknit.runtime.errors import UsageError
 
 from .frames import Loop
@@ -111,13 +112,16 @@ class TrainerLoops:
         self._batches.frame.fetches_ahead = fetches_ahead
         return _until_end(functools.partial(self._loops.advance, self._batches, encloses_loops=False))
 
-    def step_completed(self, *, irregular: bool = False) -> None:
+    def step_completed(self, *, irregular: bool = False, remaining_steps: int | None = None) -> None:
         """Count a step, and save the state or stop if that is due.
 
         Args:
             irregular: Whether the step may have taken much longer than others, as it does with an evaluation.
+            remaining_steps: The number of optimizer steps after this one, if it is known.
         """
         assert self._batches is not None
+        # A step has the same global batch at every world size.
+        self._loops.milestones.workload = Workload(1.0, remaining_steps)
         self._loops.complete_step(first=irregular, resumable=True)
 
     def start_step(self) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from reknit.config.settings import usable_cores
 from support.agents import until
-from support.launchers import Sandbox
+from support.launchers import Sandbox, until_or_exit
 from support.runs.jobs import Job
+from support.runs.state_steps import assert_each_step_ran_once, long_state_script
 from support.timeouts import TIMEOUT
 
 
@@ -21,3 +22,15 @@ def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: 
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
     job.stop()
     job.check()
+
+
+def test_local_provider_grows_a_job_in_restart_mode_without_repeating_a_step(sandbox: Sandbox) -> None:
+    job = Job(sandbox, "j", script=long_state_script())
+    job.up({"REKNIT_PROVIDER": "local"})
+    job.node("a", "--nnodes", "1:2", "--autoscale", "act,efficiency=0.3")
+    until_or_exit(sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 3, "a second node", 0.5)
+    assert [event["workers"] for event in job.events("job.scaled")] == [2]
+    assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
+    assert [[member["node"] for member in world["members"]] for world in job.worlds()] == [["a"], ["a", "local-1"]]
+    job.stop()
+    assert_each_step_ran_once(job.steps())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from support.agents import until
 from support.launchers import Sandbox, until_or_exit
 from support.runs.jobs import Job
+from support.runs.state_steps import assert_each_step_ran_once, long_state_script
 from support.runs.step_notes import SCRIPT
 from support.timeouts import TIMEOUT
 
@@ -47,3 +48,19 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     assert all(world["planned"] for world in job.worlds()[1:])
     job.stop()
     job.check()
+
+
+def test_leaking_rank_is_restarted_without_repeating_a_step(sandbox: Sandbox) -> None:
+    script = long_state_script().replace("\nstate = ", "\nleaked = []\nstate = ")
+    leak = "        if rank == 1 and len(leaked) == step:  # Only the first attempt leaks.\n"
+    leak += "            leaked.append(b'x' * (6 << 20))\n"
+    job = Job(sandbox, "j", script=script.replace("        optimizer.step()\n", f"        optimizer.step()\n{leak}"))
+    job.up()
+    for node in "ab":
+        job.node(node, "--nnodes", "2", "--predict-failures", "act", env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)})
+    until_or_exit(sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 4, "the restart", 0.5)
+    (drain,) = job.events("job.drain")
+    assert (drain["target"], drain["replace"], drain["alert"]) == ("b-0", True, "memory-low/b-0/1")
+    assert [(world["planned"], world["restarts"]) for world in job.worlds()[1:]] == [(True, 0)]
+    job.stop()
+    assert_each_step_ran_once(job.steps())

@@ -1,0 +1,38 @@
+"""Describes the steps of a script, so that the autoscaler can compare its speed at different world sizes."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Sequence
+
+from reknit.events import Workload
+
+from . import skipping
+
+
+def of_loops(loops: Sequence[tuple[object, int | None]], world_size: int) -> Workload:
+    """Return the workload of nested loops, given the iterable and remaining iterations of each, outermost first."""
+    innermost, _ = loops[-1]
+    if length := _length(innermost):
+        step_work = 1 / length  # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
+    elif isinstance(innermost, itertools.count):
+        step_work = 1.0
+    else:
+        step_work = world_size  # Each rank takes one batch from a stream.
+    return Workload(step_work, _remaining_steps(loops))
+
+
+def _remaining_steps(loops: Sequence[tuple[object, int | None]]) -> int | None:
+    steps = 0
+    for iterable, remaining in loops:
+        length = _length(iterable)
+        if length is None or remaining is None:
+            return None
+        steps = steps * length + remaining
+    return steps
+
+
+def _length(iterable: object) -> int | None:
+    length = skipping.length(iterable)
+    return None if length == sys.maxsize else length
