@@ -85,7 +85,9 @@ def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
     if not attempts.uses_state:
         return _worked_seconds(attempt) >= (_SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK)
     restored = attempt.restored_step
-    return restored is not None and all(exit_.last_step > restored for exit_ in attempt.exits.values())
+    if restored is None:
+        return False
+    return all(exit_.last_step > restored and not exit_.in_first_accumulation for exit_ in attempt.exits.values())
 
 
 def record_end(attempts: Attempts, attempt: Attempt) -> Attempts:

@@ -428,6 +428,7 @@ class Ranks:
             stack=stack,
             stall=stall,
             step=counter.step,
+            in_first_accumulation=bool(counter.in_first_accumulation),
             queued_steps=max(0, counter.launched_step - counter.step),
             idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
             saving_before=counter.saving_before,

@@ -19,7 +19,7 @@ from reknit.runtime import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddqqq")
+_LAYOUT = struct.Struct("qdddqqqq")
 
 
 class Reading(NamedTuple):
@@ -32,6 +32,7 @@ class Reading(NamedTuple):
     snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
     is_saving: int = 0  # 1 while saving blocks the process.
     launched_step: int = UNKNOWN  # Like `step`, but with the steps that may still be queued on the accelerator.
+    in_first_accumulation: int = 0  # 1 while the process has gradients, but has not completed any optimizer step.
 
 
 class StepCounter:
@@ -49,7 +50,8 @@ class StepCounter:
         self._step, self._seconds = memory[:8].cast("q"), memory[8:32].cast("d")
         self._snapshot_step = memory[32:40].cast("q")
         self._is_saving = memory[40:48].cast("q")
-        self._launched_step = memory[48:].cast("q")
+        self._launched_step = memory[48:56].cast("q")
+        self._in_first_accumulation = memory[56:].cast("q")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
@@ -60,6 +62,10 @@ class StepCounter:
     def store_launched(self, step: int) -> None:
         """Record the number of steps that the host has launched."""
         self._launched_step[0] = step
+
+    def store_first_accumulation(self, is_in_progress: bool) -> None:
+        """Record whether the completed steps have only accumulated gradients."""
+        self._in_first_accumulation[0] = is_in_progress
 
     def store_snapshot(self, step: int) -> None:
         """Record the step of the latest snapshot in memory."""

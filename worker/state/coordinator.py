@@ -367,6 +367,7 @@ class Coordinator:
             self._idle_seconds = time.monotonic() - self._idle_since
         self._idle_since = None
         self.optimizer_steps.observe(self._items, self._step)
+        self._step_counter.store_first_accumulation(self.optimizer_steps.is_first_accumulation(self._items, self._step))
         if not self._stopped and self._is_recorded(self._step + 1):
             self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
             self._check.record_batch(item)

@@ -53,6 +53,7 @@ class OptimizerSteps:
         # A hook remains for the lifetime of its optimizer, because a change would recompile a compiled step.
         self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = weakref.WeakKeyDictionary()
         self._held: list[weakref.ref[Optimizer]] | None = None  # The search is too slow for every step.
+        self._has_observed_step = False
         self.update_step = 0
         """The number of steps that had been completed after the latest optimizer step."""
         self.longest_interval = 1
@@ -73,6 +74,7 @@ class OptimizerSteps:
             observed.update_step = step
             observed.applied = _first_gradient(optimizer)
             self.update_step = step
+            self._has_observed_step = True
 
     def restored(self, items: Items, *, inside_accumulation: bool) -> None:
         """Record whether the gradients that a resume has just restored are still to be applied."""
@@ -81,6 +83,10 @@ class OptimizerSteps:
             observed.hook.was_called = False
             observed.update_step = None
             observed.applied = None if inside_accumulation else _first_gradient(optimizer)
+
+    def is_first_accumulation(self, items: Items, step: int) -> bool:
+        """Return whether this process has accumulated gradients, but has not observed any optimizer step."""
+        return not self._has_observed_step and self.is_accumulating(items, step)
 
     def is_accumulating(self, items: Items, step: int) -> bool:
         """Return whether a parameter has a gradient that none of its optimizers has applied after ``step`` steps."""

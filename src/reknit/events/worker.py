@@ -72,6 +72,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its last collective."""
     saving_before: float = 0.0  # Restart mode: seconds for which saving blocked the rank before its last step.
     saving_after: float = 0.0  # The same after its last step.
+    in_first_accumulation: bool = False  # Restart mode: the rank had accumulated gradients, but never applied any.
     queued_steps: int = 0  # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
     worked_seconds: float = 0.0  # Restart mode: the time for which the rank was training, without its setup.
     stall: Stall | None = None  # Restart mode: where the rank was stalled when it failed or was stopped.

@@ -36,6 +36,26 @@ for count, step in enumerate(state.loop(range(100_000))):
         print(f"size {size} resumed={step > count}")
 """
 
+FAILS_IN_FIRST_UPDATE = """
+import pathlib, time, torch, reknit
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+state = reknit.State(model=model, optimizer=optimizer)
+for step in state.loop(range(100_000)):
+    model(torch.ones(1)).backward()
+    time.sleep(0.05)
+    if step % 4 == 3:
+        assert torch.distributed.get_world_size() == 1, "out of memory"
+        optimizer.step()
+        optimizer.zero_grad()
+        if pathlib.Path("finish").exists():
+            break
+    if step == 8:
+        print("has trained")
+"""
+
 
 def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", WITHOUT_STATE)
@@ -86,5 +106,16 @@ def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandb
     assert "from checkpoint" not in first.shown
     sandbox.call("stop", "--job", JOB)
     for node in (first, spare):
-        assert node.wait(TIMEOUT) == 0, node.shown
+        assert node.wait(TIMEOUT) == 128 + signal.SIGTERM, node.shown
         assert "failed to save" not in node.shown
+
+
+def test_scaled_job_returns_when_its_first_optimizer_step_fails(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", FAILS_IN_FIRST_UPDATE)
+    node = sandbox.start("run", "--job", JOB, "--max-restarts", "0", str(script))
+    node.until("has trained")
+    sandbox.call("scale", "2", "--job", JOB)
+    node.until("failed to start training at world size 2")
+    sandbox.open("finish")
+    assert node.wait(TIMEOUT) == 0, node.shown
+    assert "restarted 1 rank" in node.shown

@@ -114,6 +114,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         stderr_tail=exited.stderr_tail,
         seconds_alive=exited.now - record.forked_at,
         last_step=exited.step,
+        in_first_accumulation=exited.in_first_accumulation,
         queued_steps=exited.queued_steps,
         expected=requested or exited.code == 0,
         log=exited.log,
