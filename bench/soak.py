@@ -2,7 +2,8 @@
 
 Three nodes, three brokers, the four services, two reduction servers and the object store each run in their own network
 namespace, with credentials. The faults occur in bursts. After each burst, all nodes must train again without help,
-except that programs that exit are restarted, and that lost and quarantined nodes are replaced.
+except that programs that exit are restarted, and that lost and quarantined nodes are replaced. In both modes, the job
+continues on the remaining nodes, and grows again when a replacement arrives.
 
 With `--control-plane rendezvous`, there are only the nodes and the object store. The first node runs the broker and the
 services, and is replaced like any other.
@@ -16,6 +17,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import secrets
@@ -28,6 +30,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from harness import resize_checks
 from harness.hosts import NoNetworks, own_network
 from harness.job import NAME
 from harness.offspring import ProcessTracker
@@ -80,27 +83,36 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     steps = records.steps if error else cluster.observer.length
     timeline.log(f"{error or 'the run has completed'}; checking the result")
 
-    sample_problems = checks.sample_problems(records.batches, steps, STEPS_PER_EPOCH, SAMPLES)
+    sample_problems = []
     if cluster.mode == "ring" and cluster.keeps_ledger and not error:
         sample_problems += await reference.ledger_problems(cluster, steps)
     await cluster.shut_down()
     await holds_within(10.0, lambda: not leftovers.find(cluster))
     remaining = leftovers.find(cluster)
     records.update()  # After an error, the workers may have continued until the shutdown.
-    expected = await reference.failure_free_digests(cluster, records.steps if error else steps)
-    weight_problems = checks.weight_problems(records.digests, expected, steps)
+    expected = await reference.failure_free_records(cluster, records.steps if error else steps)
+    weight_problems = checks.weight_problems(records.digests, expected.digests, steps)
+    resizes = None
+    if cluster.mode == "ring":
+        sample_problems += checks.sample_problems(records.batches, steps, STEPS_PER_EPOCH, SAMPLES)
+    else:
+        sample_problems += resize_checks.step_sample_problems(records.executions, expected.samples(), steps)
+        resizes = sum(before.size != after.size for before, after in itertools.pairwise(records.attempts))
 
     rss_growth, rss_problems = growth(resources.rss_mb, MAX_RSS_GROWTH_MB, "resident memory in MB")
     fd_growth, fd_problems = growth(resources.descriptors, MAX_FD_GROWTH, "number of file descriptors")
     misses = [str(error)] if error else []
     if not error and not args.only and len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes:
         misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
+    if not error and not args.only and resizes == 0:
+        misses.append("the world size never changed")
     misses += [*weight_problems, *sample_problems, *rss_problems, *fd_problems, *cluster.observer.crashes]
     misses += [f"left behind: {leftover}" for leftover in remaining]
     return {
         "faults": len(scenario.delivered),
         "identical": not weight_problems,
         "samples_once": not sample_problems,
+        "resizes": resizes,
         "stalls": int(isinstance(error, Stalled)),
         "goodput": round(steps / seconds / scenario.failure_free_rate, 3) if scenario.failure_free_rate else None,
         "rss_growth_mb": rss_growth,

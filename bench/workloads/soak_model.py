@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 import torch
-from soak_records import SAMPLES
+from soak_records import NODES, SAMPLES
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -17,6 +17,11 @@ def build() -> tuple[TensorDataset, nn.Module, torch.optim.Optimizer]:
     data = TensorDataset(torch.randn(SAMPLES, 8), torch.randn(SAMPLES, 2), torch.arange(SAMPLES))
     model = nn.Sequential(nn.Linear(8, 64), nn.Tanh(), nn.Dropout(0.2), nn.Linear(64, 2))
     return data, model, torch.optim.Adam(model.parameters(), lr=1e-3)
+
+
+def seed_dropout(step: int, rank: int) -> None:
+    """Seed a rank's global generator before the first step at a new world size."""
+    torch.manual_seed(step * NODES + rank)
 
 
 def digest(model: nn.Module) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 NODES = 3
 SLOTS = 8
 GLOBAL_BATCH = 48
+MICRO_BATCH = 8  # In restart mode.
 STEPS_PER_EPOCH = 20
 SAMPLES = GLOBAL_BATCH * STEPS_PER_EPOCH
 EPOCHS = 1_000_000
@@ -20,6 +21,8 @@ CHECKPOINT_INTERVAL = 25  # In steps.
 RECORDS_FILE = "records.jsonl"
 LENGTH_FILE = "length"
 """Contains the number of steps of the run, which is a multiple of an epoch. The soak test writes it near the end."""
+HISTORY_FILE = "history.json"
+"""Lists the world sizes and the digests of each step of a run in restart mode, for its reference."""
 NODE_VARIABLE = "SOAK_NODE"
 
 

@@ -1,19 +1,18 @@
-"""The soak test's script for restart mode, which also runs under torchrun as its own reference.
+"""The soak test's script for restart mode, which keeps its global batch at any world size.
 
-The arguments are the directory for records and the seconds per step.
+The arguments are the directory for records and the seconds per optimizer step on all nodes.
 """
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import sys
 import time
 from pathlib import Path
 
-import torch
 import torch.distributed as dist
-from soak_model import build, digest
-from soak_records import EPOCHS, GLOBAL_BATCH, NODES, Recorder
+from soak_model import build, digest, seed_dropout
+from soak_records import EPOCHS, GLOBAL_BATCH, MICRO_BATCH, NODES, Recorder
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
@@ -36,40 +35,37 @@ class SnapshotMarker:
         """Do nothing, because the marker has no state."""
 
 
-def add_in_rank_order(_state, bucket):
-    """A communication hook that adds the gradients as the soak test's reduction servers do, unlike gloo."""
-    gradients = bucket.buffer().div_(dist.get_world_size())
-    gathered = [torch.empty_like(gradients) for _ in range(dist.get_world_size())]
-    dist.all_gather(gathered, gradients)
-    result = torch.futures.Future()
-    result.set_result(gradients.copy_(functools.reduce(torch.add, gathered)))
-    return result
-
-
 def main(directory: Path, pace: float) -> None:
     recorder = Recorder(directory)
     dist.init_process_group("gloo")
     data, module, optimizer = build()
     model = DistributedDataParallel(module)
-    if not pace:  # This is the reference run under torchrun.
-        model.register_comm_hook(None, add_in_rank_order)
     sampler = DistributedSampler(data)
-    loader = DataLoader(data, batch_size=GLOBAL_BATCH // NODES, sampler=sampler)
-    torch.manual_seed(dist.get_rank())
+    loader = DataLoader(data, batch_size=MICRO_BATCH, sampler=sampler)
+    accumulation = reknit.accumulation_steps(global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH)
 
     marker = SnapshotMarker(recorder, pace / 2)
-    state = reknit.State(model=model, optimizer=optimizer, marker=marker, step=0, snapshot_every=7)
+    # No accumulation divides the interval, so snapshots become due inside accumulations.
+    state = reknit.State(model=model, optimizer=optimizer, marker=marker, step=0, pending=0, ranks=0, snapshot_every=13)
     for epoch in state.loop(range(EPOCHS)):
         sampler.set_epoch(epoch)
         for inputs, targets, indices in state.loop(loader):
+            if state.ranks != dist.get_world_size():  # Any other restart must restore each rank's generator.
+                state.ranks = dist.get_world_size()
+                seed_dropout(state.step, dist.get_rank())
             recorder.samples(state.step, indices.tolist())
-            optimizer.zero_grad()
-            loss = functional.mse_loss(model(inputs), targets)
-            time.sleep(pace)
-            loss.backward()
-            optimizer.step()
-            recorder.weights(state.step, digest(module))
-            state.step += 1
+            state.pending += 1
+            is_last = state.pending >= accumulation
+            with contextlib.nullcontext() if is_last else model.no_sync():
+                loss = functional.mse_loss(model(inputs), targets) / accumulation
+                time.sleep(pace * NODES * MICRO_BATCH / GLOBAL_BATCH)
+                loss.backward()
+            if is_last:
+                optimizer.step()
+                optimizer.zero_grad()
+                recorder.weights(state.step, digest(module))
+                state.step += 1
+                state.pending = 0
         if recorder.is_finished(state.step):
             break
     dist.destroy_process_group()

@@ -12,11 +12,12 @@ MIN_SAMPLES = 12
 def weight_problems(actual: Mapping[int, set[str]], expected: Mapping[int, set[str]], steps: int) -> list[str]:
     """Compare every recorded digest with the reference, and describe the first difference.
 
-    A worker can be killed before it records a step, so only the last step must have a record.
+    A worker can be killed before it records a step, so only the last step must have a record. The reference has
+    several digests for a step only if the run has repeated steps at another world size.
     """
     for step in sorted(actual):
         reference = expected.get(step, set())
-        if len(reference) != 1 or actual[step] != reference:
+        if not actual[step] <= reference:
             return [f"the weights after step {step} are {sorted(actual[step])}, but should be {sorted(reference)}"]
     return [] if steps - 1 in actual else [f"no worker completed the last step, {steps - 1}"]
 

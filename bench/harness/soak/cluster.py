@@ -30,6 +30,7 @@ PACE = 0.12
 _REDUCTION_SERVERS = 2
 _RUN_FLAGS = (
     f"--job={NAME}",
+    f"--nnodes=1:{NODES}",
     "--run-id=soak",  # A replacement that arrives after the end of the run must not start a new run.
     f"--checkpoint-dir={object_store.URL}",
     f"--checkpoint-every-steps={CHECKPOINT_INTERVAL}",
@@ -40,9 +41,10 @@ _RUN_FLAGS = (
     "--health-port=8080",
 )
 _MODE_FLAGS = {
-    "ring": ("--ring", f"--nnodes=1:{NODES}", "--no-shared-memory"),  # Unlike these nodes, real ones share no kernel.
+    "ring": ("--ring", "--no-shared-memory"),  # Unlike these nodes, real ones share no kernel.
     # The faults are shorter than the default timeout, so a suspended rank would never reach it.
-    "restart": ("--trust-network", f"--nnodes={NODES}", "--unresponsive-timeout=5"),
+    # Each burst of faults waits for all nodes, so a delayed growth would only make the faults less frequent.
+    "restart": ("--trust-network", "--unresponsive-timeout=5", "--grow-after=0"),
 }
 _EXIT_TIMEOUT = 45.0
 

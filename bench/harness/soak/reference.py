@@ -4,37 +4,42 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from workloads.soak_records import NODES, write_length
+from workloads.soak_records import HISTORY_FILE, write_length
 
 from harness.job import NAME, SCRIPTS
 from harness.soak.cluster import Cluster
 from harness.soak.commands import REKNIT, wait_for
 from harness.soak.records import Records
 
-_TORCHRUN = (sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={NODES}", "--local-addr=127.0.0.1")
 
-
-async def failure_free_digests(cluster: Cluster, steps: int) -> Mapping[int, set[str]]:
-    """Train at least `steps` steps without pacing, and return the digests of the weights after each step.
-
-    The reference for ring mode is a plain loop in one process, and the reference for restart mode is torchrun.
-    """
+async def failure_free_records(cluster: Cluster, steps: int) -> Records:
+    """Train `steps` steps in a plain loop in one process, and return its records."""
     directory = cluster.directory / "reference"
     directory.mkdir()
-    write_length(directory, steps)
     records = Records(directory)
     if cluster.mode == "ring":
+        write_length(directory, steps)
         command = [sys.executable, str(SCRIPTS / "soak_plain_loop.py"), str(directory)]
     else:
-        command = [*_TORCHRUN, str(SCRIPTS / "soak_restart.py"), str(directory), "0"]
+        write_history(directory, cluster.observer.records, steps)
+        command = [sys.executable, str(SCRIPTS / "soak_restart_reference.py"), str(directory)]
     code, log = await _run(cluster, "reference", command, seconds=300.0 + steps)
     if code:
         raise OSError(f"the reference run exited with code {code}; see {log}")
     records.update()
-    return records.digests
+    return records
+
+
+def write_history(directory: Path, run: Records, steps: int) -> None:
+    """Write the world sizes at which a run has completed each step, and the resulting digests."""
+    history = []
+    for step in range(steps):
+        sizes = [size for size, execution in run.executions[step].items() if execution.is_complete]
+        history.append({"sizes": sizes, "digests": sorted(run.digests.get(step, ()))})
+    (directory / HISTORY_FILE).write_text(json.dumps(history))
 
 
 async def ledger_problems(cluster: Cluster, steps: int) -> list[str]:

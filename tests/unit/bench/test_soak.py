@@ -67,6 +67,12 @@ def test_weight_check_requires_the_last_step_and_no_difference(actual: dict[int,
     assert (checks.weight_problems(actual, {0: {"a"}, 1: {"b"}}, 2) == []) is passes
 
 
+def test_weight_check_accepts_the_result_of_each_world_size_and_no_other() -> None:
+    expected = {0: {"two ranks", "three ranks"}}
+    assert not checks.weight_problems({0: {"two ranks"}}, expected, 1)
+    assert checks.weight_problems({0: {"two ranks", "other"}}, expected, 1)
+
+
 @pytest.mark.parametrize(
     ("second_step", "passes"),
     [({(2,), (3,)}, True), ({(2,)}, False), ({(2,), (3,), (0,)}, False), (set(), False)],
