@@ -139,13 +139,12 @@ def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, l
     """Run a script through the history, and return the intended number of steps and the problems of its resumes."""
     copy = marked_scripts.install(script, MODULES, directory, with_reknit=True)
     (directory / PACE_FILE).touch()
-    flags = []
+    flags = ["--grow-after=0"]  # By default, the second growth would wait for several restart times.
     if script.stem in TRAINERS:
         # A standby that has imported a framework is valid for only one world size, so each resize would discard it.
         flags.append("--preload-packages=torch,torch._dynamo")
     with ProcessTracker() as tracker:
-        env = {"REKNIT_GROW_AFTER": "0"}  # By default, the second growth would wait for several restart times.
-        job = Job(tracker, directory, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags, env=env)
+        job = Job(tracker, directory, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags)
         job.start()
         with job.listening() as (bus, log):
             history = History(job, tracker, records, bus, log)
