@@ -60,14 +60,17 @@ class _Comparison:
 
     def steady_update(self) -> Update | None:
         """Return the usual update at the new size, once it is known."""
-        if (latest := self.updates[-1]) is None:
-            return None
-        equivalent = self.before.iterations_like(latest)
+        first = self.updates[0]
         is_declared = self.declared_size is not None and self.declared_size == self.before.samples
-        if is_declared and len(self.updates) == 1 and latest.iterations < equivalent:
-            return latest._replace(iterations=int(equivalent))
-        is_unchanged = len(self.updates) == 1 and latest.iterations == equivalent
-        return latest if is_unchanged or self.updates[-2:] == [latest, latest] else None
+        if first is not None:
+            equivalent = self.before.iterations_like(first)
+            if first.iterations == equivalent:
+                return first
+            # Until the loop has continued, the first update may be the last one of an epoch of unknown length.
+            if is_declared and first.iterations < equivalent and len(self.updates) > 1:
+                return first._replace(iterations=int(equivalent))
+        latest = self.updates[-1]
+        return latest if self.updates[-2:] == [latest, latest] else None
 
     def finding(self, steady: Update) -> ChangedBatch | ShortUpdate | None:
         if (first := self.updates[0]) is not None and steady.iterations in self.longer_lengths():
@@ -87,6 +90,14 @@ class BatchMeter:
         self._iterations = 0
         self._is_partial = False
         self._comparison: _Comparison | None = None
+
+    @property
+    def would_step_early(self) -> bool:
+        """Whether an optimizer step in the current iteration would end a shorter accumulation than usual."""
+        usual = self.usual_update
+        if usual is None or usual.world_size != self._world_size or self._is_partial:
+            return False
+        return self._iterations + 1 < usual.iterations
 
     @property
     def usual_update(self) -> Update | None:
@@ -116,8 +127,12 @@ class BatchMeter:
 
     def loop_starts(self, *, is_accumulating: bool) -> None:
         """Start to count in a new or a resumed loop."""
-        if self._iterations and self._comparison is not None:
-            self._compare(None)
+        if self._comparison is not None:
+            updates = self._comparison.updates
+            if self._iterations:
+                updates.append(None)
+            elif updates:
+                updates[-1] = None  # That update has ended the previous loop, so it was allowed to be short.
         self._iterations = 0
         self._is_partial = is_accumulating
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from . import restorable_sizes
@@ -13,9 +13,17 @@ from .items import Items
 from .optimizer_steps import OptimizerSteps
 from .saved import SavedState
 
+_RESTARTED_INDEX = (
+    "the index of enumerate(state.loop(loader)) starts at zero after a restart, so use state.loop(enumerate(loader)) "
+    "to compare an index with len(loader)"
+)
 _SPANS_EPOCHS = (
     "warning: an epoch ended inside a gradient accumulation, so the samples of the next optimizer step can depend on "
-    "the world size; step the optimizer after the last batch of each epoch, as docs/how-to/resize.md shows"
+    f"the world size; step the optimizer after the last batch of each epoch; {_RESTARTED_INDEX}"
+)
+_MISSED_LAST_UPDATE = (
+    "warning: the script steps its optimizer in the last batch of other epochs, but did not in a resumed epoch, so the "
+    f"weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}"
 )
 
 
@@ -29,19 +37,23 @@ class BatchWatcher:
         self.meter = BatchMeter(group.size)
         self._saved_world_size = group.size
         self._step: int | None = None
+        self._is_resumed_epoch = False
+        self._steps_at_epoch_end = False  # Whether an epoch has ended with a shortened accumulation.
+        self._has_missed_epoch_end = False  # Whether a resumed epoch has ended inside an accumulation.
 
-    def state_dict(self) -> list[int | None] | None:
-        """Return the measurement with which a later attempt compares its own."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
-        return None if update is None else list(update)
+        return {"update": None if update is None else list(update), "steps_at_epoch_end": self._steps_at_epoch_end}
 
-    def resume(self, saved: SavedState, measured: Sequence[Any] | None) -> None:
+    def resume(self, saved: SavedState, measured: Mapping[str, Any]) -> None:
         """Continue from a saved state, which contains the result of :meth:`state_dict` as ``measured``."""
         self._saved_world_size = saved.world_size
-        if measured is not None:
+        self._steps_at_epoch_end = measured.get("steps_at_epoch_end", False)
+        if (update := measured.get("update")) is not None:
             batch = declared_batch()
             declared_size = None if batch is None else batch.global_batch_size
-            self.meter.resume(Update(*measured), is_resized=saved.resized, declared_size=declared_size)
+            self.meter.resume(Update(*update), is_resized=saved.resized, declared_size=declared_size)
 
     def expected_iterations(self) -> int:
         """Return the declared or measured length of an accumulation, whichever is longer."""
@@ -49,8 +61,9 @@ class BatchWatcher:
         declared = None if batch is None else batch.accumulation_steps(self._group.size)
         return max(declared or 1, self.meter.expected_iterations)
 
-    def loop_starts(self, step: int) -> None:
+    def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
         """Record that a loop is about to yield its first item in this process, after ``step`` steps."""
+        self._is_resumed_epoch = is_inside_epoch
         is_accumulating = self._optimizer_steps.is_accumulating(self._items, step)
         is_resized = self._saved_world_size != self._group.size
         usual = self.meter.usual_update
@@ -58,14 +71,16 @@ class BatchWatcher:
             self._group.report_once(_SPANS_EPOCHS)
         self.meter.loop_starts(is_accumulating=is_accumulating)
 
-    def iteration_completed(self, step: int, samples: int | None, *, is_irregular: bool) -> None:
+    def iteration_completed(self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool) -> None:
         """See :meth:`BatchMeter.iteration_completed`. After a wrong update, this method ends the attempt."""
         if step == self._step:
             return  # The script continues after a stop, so steps are no longer counted.
         self._step = step
         self._optimizer_steps.observe(self._items, step)
         has_stepped = self._optimizer_steps.update_step == step
-        match self.meter.iteration_completed(samples, has_stepped=has_stepped, is_irregular=is_irregular):
+        if is_last and not is_skipped:
+            self._check_epoch_end(step, has_stepped=has_stepped)
+        match self.meter.iteration_completed(samples, has_stepped=has_stepped, is_irregular=is_last or is_skipped):
             case ChangedBatch(before, after):
                 self._group.report(
                     f"the resize changed the global batch size from {before} to {after}; "
@@ -78,3 +93,11 @@ class BatchWatcher:
                     "convert it in on_resize (see docs/how-to/resize.md)"
                 )
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
+
+    def _check_epoch_end(self, step: int, *, has_stepped: bool) -> None:
+        if has_stepped:
+            self._steps_at_epoch_end |= self.meter.would_step_early
+        elif self._is_resumed_epoch:
+            self._has_missed_epoch_end = self._optimizer_steps.is_accumulating(self._items, step)
+        if self._steps_at_epoch_end and self._has_missed_epoch_end:
+            self._group.report_once(_MISSED_LAST_UPDATE)

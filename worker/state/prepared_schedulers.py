@@ -22,13 +22,17 @@ from .saved import SavedState
 
 _DEPENDS_ON_SIZE = (
     "a scheduler that Accelerate has prepared advances once for each process, so its schedule would change; use a "
-    "LambdaLR whose numbers of steps are multiplied by num_processes, or do not prepare the scheduler"
+    "LambdaLR with a function whose numbers of steps are multiplied by num_processes, or do not prepare the scheduler"
+)
+_UNVERIFIED = (
+    "moved a prepared scheduler to its position at the new world size; its rate is constant there, so State cannot "
+    "verify that the script multiplies the steps of any later decay by num_processes"
 )
 
 
 def report_sizes(items: Items, saved: SavedState | None, group: Group) -> None:
     """Restrict the job to its size if the script has declared its global batch, and a scheduler cannot be converted."""
-    if declared_batch() is not None and not all(isinstance(one, LambdaLR) for one in _schedulers(items)):
+    if declared_batch() is not None and not all(map(_is_convertible, _schedulers(items))):
         world_size = group.size if saved is None else saved.world_size
         restorable_sizes.require(world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
 
@@ -45,18 +49,29 @@ def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations
         return  # The batch follows the world size, so the schedulers still advance in proportion to the samples.
     if not all(convert(one, saved.world_size, group.size) for one in _schedulers(items)):
         restorable_sizes.require(saved.world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
+    if any(one.last_epoch and _has_same_rates(one, one.last_epoch - 1) for one in _schedulers(items)):
+        group.report_once(_UNVERIFIED)
 
 
 def convert(scheduler: Any, old_size: int, new_size: int) -> bool:
     """Move a scheduler to the position that a run at the new size would have, if it has the same rates there."""
-    if not isinstance(scheduler, LambdaLR):
-        return False  # Its saved state includes lengths such as `T_max`, in steps of the old size.
+    if not _is_convertible(scheduler):
+        return False
     position = scheduler.last_epoch * new_size // old_size
-    rates = [base * factor(position) for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)]
-    if not all(map(math.isclose, rates, scheduler.get_last_lr())):
+    if not _has_same_rates(scheduler, position):
         return False
     scheduler.last_epoch = position
     return True
+
+
+def _is_convertible(scheduler: Any) -> bool:
+    """Return false if the saved state may include lengths for the old size, such as a callable object's attributes."""
+    return isinstance(scheduler, LambdaLR) and not any(scheduler.state_dict()["lr_lambdas"])
+
+
+def _has_same_rates(scheduler: Any, position: int) -> bool:
+    rates = [base * factor(position) for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)]
+    return all(map(math.isclose, rates, scheduler.get_last_lr()))
 
 
 def _has_other_accumulation(items: Items, saved: SavedState) -> bool:

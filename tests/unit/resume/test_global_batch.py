@@ -55,8 +55,17 @@ def test_resize_is_judged_by_optimizer_steps(world_size: int, samples: int, leng
     assert not meter.is_unconfirmed
 
 
-def test_declared_batch_reveals_short_update_immediately() -> None:
-    assert train(resized(3, declared_size=48), 12, [2]) == [ShortUpdate(2, 4)]
+def test_declared_batch_reveals_short_update_at_next_update() -> None:
+    assert train(resized(3, declared_size=48), 12, [2, 4]) == [ShortUpdate(2, 4)]
+
+
+@pytest.mark.parametrize("declared_size", [48, None])
+def test_last_update_may_be_short_when_epoch_has_unknown_length(declared_size: int | None) -> None:
+    meter = resized(3, declared_size)
+    assert train(meter, 12, [2]) == []
+    meter.loop_starts(is_accumulating=False)
+    assert not meter.is_unconfirmed
+    assert train(meter, 12, [4, 4, 4]) == []
 
 
 def test_last_update_of_epoch_may_be_short() -> None:

@@ -154,7 +154,8 @@ class BatchSettings:
         trainer = self._trainer
         counts = {name: value for name in (_LIMIT, _INTERVAL) if isinstance(value := getattr(trainer, name, None), int)}
         model_parallel = max(1, trainer.world_size // _replicas(trainer))
-        return BatchPlan(trainer.world_size, micro_batch_size, trainer.accumulate_grad_batches, model_parallel, counts)
+        accumulation = int(trainer.accumulate_grad_batches)  # Lightning also accepts 4.0 or a NumPy integer.
+        return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
 
     def _is_converted_by_script(self, name: str) -> bool:
         adapts = self._script.global_batch_size == self._plan.global_batch_size

@@ -16,7 +16,8 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     args = trainer.args
     planner = handle.batch_planner
     model_parallel_size = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
-    script = BatchPlan(args.world_size, args.train_batch_size, args.gradient_accumulation_steps, model_parallel_size)
+    accumulation = int(args.gradient_accumulation_steps)  # The Trainer also accepts a NumPy integer.
+    script = BatchPlan(args.world_size, int(args.train_batch_size), accumulation, model_parallel_size)
     plan = planner.choose(script)
     reason = fixed_size_reason(trainer, loader, script, is_resizable=bool(handle.resizable))
     samples = _epoch_samples(loader, plan) if _can_redistribute(loader, script) else None
@@ -45,8 +46,7 @@ def fixed_size_reason(trainer: Any, loader: Any, script: BatchPlan, *, is_resiza
 
 
 def _can_redistribute(loader: Any, script: BatchPlan) -> bool:
-    module = accelerate_loaders if accelerate_loaders.is_prepared(loader) else skipping
-    return bool(module.samples_per_step(loader) == script.samples_per_batch)
+    return accelerate_loaders.samples_per_step(loader) == script.samples_per_batch
 
 
 def _epoch_samples(loader: Any, plan: BatchPlan) -> int | None:

@@ -39,7 +39,9 @@ def source(iterable: Any) -> Any:
 
 
 def samples_per_step(loader: Any) -> int:
-    """Return the global batch size of a prepared loader, or 0 if the order of its samples depends on the world size."""
+    """Return the global batch size of any iterable, or 0 if the order of its samples may depend on the world size."""
+    if not is_prepared(loader):
+        return skipping.samples_per_step(loader)
     base = loader.base_dataloader
     if _is(loader, "DataLoaderDispatcher"):  # Rank 0 reads the batches of all ranks, one after the other.
         if not isinstance(base.dataset, IterableDataset) or not base.batch_size:

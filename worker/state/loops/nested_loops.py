@@ -139,7 +139,7 @@ class Loops:
             if not self.is_skipped:
                 self._changes.compare_sources(self._values.get("script"))
                 self.skipped_steps.resume(self._values.get("skips"))
-                coordinator.batches.resume(self._saved, self._values.get("update"))
+                coordinator.batches.resume(self._saved, self._values.get("batches", {}))
             self._find_shared_generators()
             self._restore_rng_tracker()
             self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
@@ -321,7 +321,7 @@ class Loops:
         if self._saved is None:
             return True
         target = self._target.frames[-1]
-        return not target.started or bool(target.samples_per_step and _samples_per_step(iterable))
+        return not target.started or bool(target.samples_per_step and accelerate_loaders.samples_per_step(iterable))
 
     def _can_return(self) -> bool:
         """Return whether a resume could enter the current iterations of the enclosing loops again."""
@@ -339,7 +339,7 @@ class Loops:
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
         first, steps_in_a_row = True, 0
         if self._saved is None:
-            self._coordinator.batches.loop_starts(self._coordinator.step)
+            self._coordinator.batches.loop_starts(self._coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch)
         iterations = self.skipped_steps.enter_loop([one.frame.ordinal for one in self._open])
         if not loop.frame.started and self._saved is None:
             self._coordinator.offer_resize(self._locate, resumable=self._can_save())
@@ -370,7 +370,7 @@ class Loops:
                 self.skipped_steps.warn_if_missed()
                 is_last_to_run = last or self.skipped_steps.covers_rest(loop.remaining)
                 self._coordinator.batches.iteration_completed(
-                    self._coordinator.step + 1, loop.frame.samples_per_step or None, is_irregular=last or skips
+                    self._coordinator.step + 1, loop.frame.samples_per_step or None, is_last=last, is_skipped=skips
                 )
                 self.complete_step(first=first or skips, resumable=not is_last_to_run or loop.total == 1)
             steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
@@ -394,7 +394,7 @@ class Loops:
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
             continues_stream=self._transfer.is_unfinished(iterable),
-            samples_per_step=_samples_per_step(iterable),
+            samples_per_step=accelerate_loaders.samples_per_step(iterable),
         )
 
     def _create_iterator(self, loop: Loop, depth: int) -> tuple[Iterator[Any], int | None]:
@@ -455,9 +455,8 @@ class Loops:
             frame.started = 0
         if not frame.samples_before:
             return source
-        is_inside_batch = not target.ended and frame.samples_before % frame.samples_per_step
-        if is_inside_batch and loop.wrapped is not None and self._saved.resized:
-            self._transfer.continue_inside_batch(loop, self._saved)
+        if self._saved.resized and not target.ended:
+            self._transfer.check_wrapper(loop, self._saved)
         if not skipping.is_indexed(source):
             frame.started, frame.samples_before = frame.samples_before // frame.samples_per_step, 0
             return source
@@ -671,7 +670,7 @@ class Loops:
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],
             "script": self._changes.record(self._items),
-            "update": self._coordinator.batches.state_dict(),
+            "batches": self._coordinator.batches.state_dict(),
             "skips": self.skipped_steps.state_dict(),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
             **self._transfer.save(self._items.values, collective=collective),
@@ -681,9 +680,3 @@ class Loops:
     def _warn(self, iterable: object, reason: str) -> None:
         if reason:
             self.group.report_once(f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}")
-
-
-def _samples_per_step(iterable: object) -> int:
-    module = accelerate_loaders if accelerate_loaders.is_prepared(iterable) else skipping
-    samples: int = module.samples_per_step(iterable)
-    return samples

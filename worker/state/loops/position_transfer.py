@@ -92,11 +92,15 @@ class PositionTransfer:
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
 
-    def continue_inside_batch(self, loop: Loop, saved: SavedState) -> None:
-        """End this attempt, unless the script accepts that its wrapped loader repeats a part of a batch."""
-        if loop.resizable != "approximate":
+    def check_wrapper(self, loop: Loop, saved: SavedState) -> None:
+        """End this attempt if a wrapped loader cannot continue at the right sample, unless the script accepts that."""
+        if loop.wrapped is None:
+            return
+        is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step
+        if is_inside_batch and loop.resizable != "approximate":
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
-        self._warn(loop.iterable, _ESTIMATED)
+        if is_inside_batch or loop.wrapped.may_reorder:
+            self._warn(loop.iterable, _ESTIMATED)
 
     def convert(self, loop: Loop, target: Frame, saved: SavedState) -> None:
         """Convert the number of started iterations after a resize, for a loop that is not redistributed."""
@@ -168,10 +172,11 @@ class PositionTransfer:
 
 
 def _transfer(loop: Loop, saved: Frame) -> Transfer:
+    may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,
-        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step),
+        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step) and not may_reorder,
         has_dataset=loop.order.has_dataset,
         encloses_loops=loop.frame.encloses_loops,
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import gc
 import itertools
-import sys
 from collections.abc import Iterator, Mapping, MappingView, Sequence
 from typing import Any, Literal
 
@@ -68,9 +67,7 @@ def choose_transfer(
 
 def is_enumeration(iterable: Any) -> bool:
     """Return whether an iterable is a counter or a container, possibly inside a progress bar or an adapter."""
-    is_progress_bar = isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ()))
-    if is_progress_bar:
-        iterable = iterable.iterable
+    iterable = skipping.without_progress_bar(iterable)
     if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
         return any(isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable))
     return isinstance(iterable, _COUNTERS + _CONTAINERS)

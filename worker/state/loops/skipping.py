@@ -41,6 +41,12 @@ def enumerated(numbered: enumerate[Any]) -> object:
     return numbered.__reduce__()[1][0]
 
 
+def without_progress_bar(iterable: Any) -> Any:
+    """Return the iterable inside a progress bar of tqdm. Any other iterable is returned unchanged."""
+    is_progress_bar = isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ()))
+    return iterable.iterable if is_progress_bar else iterable
+
+
 def fingerprint(iterable: object) -> int:
     """Return a hash of a range or of a list of indices or names, or 0 for other iterables.
 

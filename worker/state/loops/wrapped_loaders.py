@@ -15,6 +15,7 @@ from reknit.runtime.torch_features import ITERATOR_SAMPLER
 from . import accelerate_loaders, skipping
 
 _MAX_DEPTH = 6
+_FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
 
 class WrappedLoader(NamedTuple):
@@ -23,6 +24,7 @@ class WrappedLoader(NamedTuple):
     samples_per_step: int
     length: int
     hides_workers: bool = False  # Whether worker processes have started before `State` could prepare them.
+    may_reorder: bool = False  # Whether a wrapper is unknown. A shuffle buffer has the length of its loader too.
 
 
 def find(iterable: object) -> WrappedLoader | None:
@@ -31,11 +33,11 @@ def find(iterable: object) -> WrappedLoader | None:
 
 
 def _search(value: Any, depth: int) -> WrappedLoader | None:
+    value = skipping.without_progress_bar(value)
     if not depth or not isinstance(value, Iterable) or isinstance(value, Sequence):
         return None
     if isinstance(value, DataLoader):
-        module = accelerate_loaders if accelerate_loaders.is_prepared(value) else skipping
-        samples = module.samples_per_step(value)
+        samples = accelerate_loaders.samples_per_step(value)
         return WrappedLoader(samples, len(value)) if samples and skipping.is_indexed(value) else None
     if type(value) is enumerate:
         return _search(skipping.enumerated(value), depth - 1)
@@ -53,8 +55,9 @@ def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
     found = [loader for member in members if (loader := _search(member, depth - 1)) is not None]
     if len(found) != 1 or skipping.saves_position(value):
         return None
-    # A wrapper of another length groups, filters or repeats the batches.
-    return found[0] if skipping.length(value) == found[0].length else None
+    if skipping.length(value) != found[0].length:
+        return None  # The wrapper groups, filters or repeats the batches.
+    return found[0] if type(value).__module__ in _FABRIC_MODULES else found[0]._replace(may_reorder=True)
 
 
 def _iterable_of(generator: Any) -> object:
