@@ -85,7 +85,10 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 state = reknit.State(seen=[], snapshot_every=1)
-trainer = lightning.Trainer(accelerator="cpu", strategy="ddp", devices=size, max_epochs=2, barebones=True)
+accumulation = reknit.accumulation_steps(global_batch_size=2, micro_batch_size=1)  # The stream has no batch_size.
+trainer = lightning.Trainer(
+    accelerator="cpu", strategy="ddp", devices=size, max_epochs=2, barebones=True, accumulate_grad_batches=accumulation
+)
 reknit.lightning.attach(trainer, state, resizable=os.environ["RESIZABLE"] == "True")
 trainer.fit(Model(), Stream())
 assert state.seen == 2 * list(range(24)), state.seen

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints, ends_interval
 from reknit.worker.state.loops import skipping
@@ -144,8 +145,11 @@ class BatchSettings:
     def _fixed_accumulation_reason(self) -> str | None:
         if not self._trainer.lightning_module.automatic_optimization:
             return "Lightning cannot accumulate gradients with manual optimization, so the global batch would change"
-        if not self._has_batch_size:
-            return "the training loader has no batch_size, so reknit cannot determine the global batch"
+        if not self._has_batch_size and declared_batch() is None:
+            return (
+                "the training loader has no batch_size, so reknit cannot determine the global batch (to declare it, "
+                "pass the result of reknit.accumulation_steps() as accumulate_grad_batches)"
+            )
         if any(one.interval == "step" and one.frequency != 1 for one in self._trainer.lr_scheduler_configs):
             return "the frequency of a learning rate scheduler counts batches, so the schedule would change"
         return None
