@@ -12,8 +12,10 @@ from dataclasses import replace
 from reknit.events import (
     AgentJoined,
     AgentLeft,
+    DrainRequested,
     Event,
     GrowthDeferred,
+    JobRestartRequested,
     JobScaled,
     MilestoneReached,
     TargetsSet,
@@ -26,6 +28,7 @@ from .state import Attempt, Growth, LogState
 MAX_COST = 3600.0  # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
 MAX_ARRIVAL_WINDOW = 30.0  # Limits the seconds for which a job with slow restarts waits for one more node.
 ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this many windows.
+_MAX_DOUBLINGS = 12  # Even a cost of one second then exceeds `MAX_COST`.
 
 
 # ----------------------------------------------------------------------------------------------------- the event log
@@ -67,17 +70,26 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             growth = _without(growth, attempt, {evidence.about for evidence in event.evidence})
             if event.awaiting or event.retry_at is not None:
                 growth = replace(growth, has_waited=True)
-        case JobScaled(alert=""):
-            present = frozenset(name for name, node in log_state.nodes.items() if not node.left)
-            growth = replace(growth, requested=present - attempt.nodes)
+            if event.planned and at >= backoff_end(log_state, attempt):
+                # The exits may revise the training time, but a restart for new nodes must still admit them.
+                growth = replace(growth, is_flapping=False)
+        case JobScaled(alert="") | JobRestartRequested(run=log_state.run):
+            growth = replace(growth, requested=_spares(log_state, attempt))
+        case DrainRequested(replace=False) if event.is_manual or event.alert:
+            growth = replace(growth, requested=_spares(log_state, attempt), new_nodes=growth.new_nodes - {event.target})
         case GrowthDeferred(run=log_state.run, generation=attempt.generation):
             growth = replace(growth, announced=event, announcements=growth.announcements + 1)
     return growth
 
 
+def _spares(log_state: LogState, attempt: Attempt) -> frozenset[str]:
+    return frozenset(name for name, node in log_state.nodes.items() if not node.left) - attempt.nodes
+
+
 def _without(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
     departed = growth.departed | attempt.nodes.intersection(nodes)
-    return replace(growth, departed=departed, requested=growth.requested.difference(nodes))
+    stable_spares = growth.stable_spares.difference(nodes)
+    return replace(growth, departed=departed, stable_spares=stable_spares, requested=growth.requested.difference(nodes))
 
 
 def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Growth:
@@ -85,22 +97,30 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
     settled = _settle(log_state, previous)
     survivors = _survivors(log_state, previous)
     admitted = attempt.nodes - survivors
-    has_grown = settled.has_grown or bool(admitted)
     downtime = None
-    if has_grown and (admitted or survivors != previous.nodes):
+    if admitted or survivors != previous.nodes or previous.rejection is not None:
         # The time for which a job cannot run at all, for example in a scheduler's queue, is not the cost of a resize.
         downtime = 0.0
         if survivors and not settled.has_waited and settled.stopped_at is not None:
             downtime = max(0.0, attempt.started_at - settled.stopped_at)
     return Growth(
         setup_seconds=settled.setup_seconds,
-        has_grown=has_grown,
-        backoff=settled.backoff,
-        new_nodes=(settled.new_nodes & survivors) | admitted,
+        backoff=max(0.0, settled.backoff) if admitted else settled.backoff,
+        rejections=_count_rejections(log_state.growth, previous),
+        new_nodes=(settled.new_nodes & attempt.nodes) | admitted,
+        stable_spares=settled.stable_spares if settled.backoff > 0 else _spares(log_state, attempt),
         is_flapping=settled.is_flapping,
         requested=settled.requested - attempt.nodes,
         downtime=downtime,
+        # Some restrictions expire with the next step, so the ranks may reject the same growth repeatedly.
+        cost_factor=1 if previous.rejection is None else 2**settled.rejections,
     )
+
+
+def _count_rejections(growth: Growth, previous: Attempt) -> int:
+    if previous.rejection is not None:
+        return min(growth.rejections + 1, _MAX_DOUBLINGS)
+    return 0 if growth.new_nodes and growth.has_stepped else growth.rejections
 
 
 def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
@@ -113,23 +133,24 @@ def _settle(log_state: LogState, attempt: Attempt) -> Growth:
     growth = log_state.growth
     is_flapping = growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
     duration = 0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - attempt.started_at)
-    worked = max((exit_.worked_seconds for exit_ in attempt.exits.values()), default=0.0)
-    if not growth.has_stepped and worked:
-        growth = replace(growth, setup_seconds=max(0.0, duration - worked))
+    if not growth.has_stepped and attempt.worked_seconds:
+        growth = replace(growth, setup_seconds=max(0.0, duration - attempt.worked_seconds))
     elif not growth.has_stepped and is_flapping and attempt.exits:
         # Without this lower bound, a flapping node could interrupt every attempt before its setup has been measured.
         growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
     remaining = _total_backoff(log_state, growth) - max(0.0, duration - growth.setup_seconds)
     if remaining <= 0:
-        return replace(growth, backoff=0.0, new_nodes=frozenset(), is_flapping=False)
+        return replace(growth, backoff=remaining, new_nodes=frozenset(), is_flapping=False)
     return replace(growth, backoff=remaining, is_flapping=is_flapping)
 
 
 def _total_backoff(log_state: LogState, growth: Growth) -> float:
-    """Return the seconds for which the latest attempt must train before the job grows."""
+    """Return the seconds for which the latest attempt must train before the job grows, which may be negative."""
     assert log_state.spec is not None
     cost = 0.0 if growth.downtime is None else growth.downtime + growth.setup_seconds
-    return min(growth.backoff + log_state.spec.grow_after * cost, log_state.spec.grow_after * MAX_COST)
+    return min(
+        growth.backoff + log_state.spec.grow_after * cost * growth.cost_factor, log_state.spec.grow_after * MAX_COST
+    )
 
 
 def _arrival_window(log_state: LogState) -> float:
@@ -150,7 +171,7 @@ def backoff_end(log_state: LogState, attempt: Attempt) -> float:
     """Return the time from which a running attempt may restart in order to grow."""
     growth = log_state.growth
     backoff = _total_backoff(log_state, growth)
-    if not backoff:
+    if backoff <= 0:
         return attempt.started_at
     setup_seconds = MAX_COST if _awaits_first_step(log_state) else growth.setup_seconds
     return attempt.started_at + setup_seconds + backoff
@@ -165,7 +186,7 @@ def deferral(log_state: LogState, attempt: Attempt, waiting: Collection[str], no
         return None
     backoff = _total_backoff(log_state, growth)
     until = backoff_end(log_state, attempt)
-    if backoff and now < until:
+    if backoff > 0 and now < until:
         duration = f"{backoff:.0f} s"
         if _awaits_first_step(log_state):
             duration = f"about {duration} after its next step"
@@ -207,4 +228,5 @@ def withheld_nodes(log_state: LogState) -> set[str]:
     attempt = log_state.attempts.latest
     if attempt is None or attempt.running or not _settle(log_state, attempt).is_flapping:
         return set()
-    return log_state.nodes.keys() - _survivors(log_state, attempt) - log_state.growth.requested
+    trusted = _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested
+    return log_state.nodes.keys() - trusted

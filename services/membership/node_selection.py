@@ -40,7 +40,22 @@ def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
 
 
 def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
-    """Return the nodes that give the largest usable size with their numbers of ranks, or nothing if there is none."""
+    """Return the nodes that give the largest usable size with their numbers of ranks, or nothing if there is none.
+
+    A size that has failed only on a new node remains usable without that node, because the node may be faulty.
+    """
+    selected = _select_largest(log_state, counts, limits)
+    suspects = {failed.node for failed in limits.failed if failed.node is not None}
+    suspects.difference_update(log_state.attempts.fallback_nodes)
+    if not suspects:
+        return selected
+    trusted = {node: count for node, count in counts.items() if node not in suspects}
+    unexplained = tuple(failed for failed in limits.failed if failed.node not in suspects)
+    without_suspects = _select_largest(log_state, trusted, msgspec.structs.replace(limits, failed=unexplained))
+    return max(without_suspects, selected, key=lambda nodes: sum(nodes.values()))
+
+
+def _select_largest(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
     if not permitted:

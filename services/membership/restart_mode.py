@@ -222,21 +222,18 @@ def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
     assert log_state.spec is not None
     # The time for which the ranks may have hung is not progress.
     seconds = log_state.clock - attempt.started_at - log_state.spec.stuck_after
-    worked = max((exit_.worked_seconds for exit_ in attempt.exits.values()), default=0.0)
-    attempts = dataclasses.replace(log_state.attempts, worked_seconds=log_state.attempts.worked_seconds + worked)
+    attempts = world_sizes.record_end(log_state, attempt)
+    attempts = dataclasses.replace(attempts, worked_seconds=attempts.worked_seconds + attempt.worked_seconds)
     if made_progress(attempt, attempts.last_steps, seconds):
         attempts = dataclasses.replace(attempts, last_signature="", restarts_without_progress=0, series=None)
-    return dataclasses.replace(log_state, attempts=world_sizes.record_end(attempts, attempt))
+    return dataclasses.replace(log_state, attempts=attempts)
 
 
 def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     """Count the failure of an attempt that has ended against its new world size, or else against the job."""
     counted = _count_failure(log_state, attempt, failure)
     would_end_run = counted.attempts.fatal_failure is not None
-    if not world_sizes.may_have_caused(log_state.attempts, attempt, failure, would_end_run=would_end_run):
-        return counted
-    attempts = world_sizes.record_failure(log_state.attempts, attempt, failure, log_state.clock)
-    return dataclasses.replace(log_state, attempts=attempts)
+    return world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run) or counted
 
 
 def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:

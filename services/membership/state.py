@@ -105,6 +105,11 @@ class Attempt:
         return {member.node for member in self.members}
 
     @property
+    def worked_seconds(self) -> float:
+        """The time for which the ranks were training, according to those that have exited."""
+        return max((exit_.worked_seconds for exit_ in self.exits.values()), default=0.0)
+
+    @property
     def running(self) -> tuple[Member, ...]:
         """The workers of this launch that have not reported an exit and whose nodes have not been lost."""
         return tuple(m for m in self.members if m.worker not in self.exits and m.node not in self.lost)
@@ -127,13 +132,16 @@ class Growth:
     """What the resizes of a run have cost. Times are on the broker's clock. See ``growth.py``."""
 
     setup_seconds: float = 0.0  # The latest measurement of the time from the start of the ranks until they train.
-    has_grown: bool = False  # Whether any restart has admitted a node.
-    backoff: float = 0.0  # The seconds of backoff that remained when the previous attempt ended.
+    backoff: float = float("-inf")
+    """The seconds of backoff that remained when the previous attempt ended. A negative value is a credit."""
+    rejections: int = 0  # The attempts that have rejected their size since the job last trained with a new node.
     new_nodes: frozenset[str] = frozenset()  # The nodes that were admitted since the backoff last expired.
     is_flapping: bool = False  # Whether such a node has left.
-    requested: frozenset[str] = frozenset()  # The nodes that were waiting when a user ran `reknit scale`.
+    stable_spares: frozenset[str] = frozenset()  # The nodes that have been waiting since before the backoff began.
+    requested: frozenset[str] = frozenset()  # The nodes that were waiting when a user last changed the job.
     # The remaining fields describe the latest attempt.
     downtime: float | None = None  # The seconds without training before its start, if they count toward the backoff.
+    cost_factor: int = 1  # The multiple of the cost of its start that counts toward the backoff.
     has_stepped: bool = False
     stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
     has_waited: bool = False  # Whether the job has since waited for missing nodes or for a retry.

@@ -73,25 +73,46 @@ def _after_report(attempt: Attempt, report: UsableSizesReported) -> Attempt:
     return attempt if attempt.failure is not None or attempt.lost else dataclasses.replace(attempt, planned=reason)
 
 
-def _worked_seconds(attempt: Attempt) -> float:
-    return max((exit_.worked_seconds for exit_ in attempt.exits.values()), default=0.0)
-
-
 def _has_script_failed(attempt: Attempt) -> bool:
     return attempt.has_failed and not attempt.lost and not attempt.planned
 
 
 def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
     if not attempts.uses_state:
-        return _worked_seconds(attempt) >= (_SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK)
+        return attempt.worked_seconds >= (_SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK)
     restored = attempt.restored_step
     if restored is None:
         return False
     return all(exit_.last_step > restored and not exit_.in_first_accumulation for exit_ in attempt.exits.values())
 
 
-def record_end(attempts: Attempts, attempt: Attempt) -> Attempts:
+def _present_nodes(log_state: LogState) -> list[str]:
+    staying = {name for name, node in log_state.nodes.items() if not node.left and not node.draining}
+    return sorted(staying - log_state.attempts.dead_agents - log_state.attempts.unhealthy)
+
+
+def _with_saved_size(log_state: LogState) -> Attempts:
+    """Make the size of the resumed checkpoint the first fallback, if the nodes allow it.
+
+    The job never waits for that size, because a broken script would then time out and be requeued without an end.
+    """
+    assert log_state.spec is not None
+    attempts = log_state.attempts
+    size = log_state.spec.resume_size
+    if size is None or attempts.size_limits.fallback is not None:
+        return attempts
+    counts = node_selection.rank_counts(log_state, _present_nodes(log_state))
+    nodes = node_selection.select_size(log_state, counts, [size])
+    if not nodes:
+        return attempts
+    limits = msgspec.structs.replace(attempts.size_limits, fallback=size)
+    # Only `State` writes checkpoints, so the duration of a long setup must not count as training.
+    return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True)
+
+
+def record_end(log_state: LogState, attempt: Attempt) -> Attempts:
     """Make the size of an attempt that has ended the fallback if it has trained, or is the first that did not fail."""
+    attempts = _with_saved_size(log_state)
     is_first = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
     if attempt.rejection is None and (is_first or _has_trained(attempts, attempt)):
         return _with_fallback(attempts, attempt)
@@ -114,8 +135,22 @@ def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
     return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=nodes)
 
 
-def may_have_caused(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> bool:
-    """Return whether a failure counts against the attempt's world size, instead of against the script or a node."""
+def blame_size(log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> LogState | None:
+    """Count a failure against the attempt's world size, or return None if it counts against the script or a node."""
+    attempts = log_state.attempts
+    if not _may_have_caused(attempts, attempt, failure, would_end_run=would_end_run):
+        return None
+    blamed = dataclasses.replace(log_state, attempts=_record_failure(attempts, attempt, failure, log_state.clock))
+    # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
+    can_resize = log_state.scaled is not None or has_alternative(blamed, _present_nodes(blamed), blamed.clock)
+    return blamed if can_resize or not _may_have_trained(attempts, attempt) else None
+
+
+def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
+    return not attempts.uses_state and attempt.worked_seconds >= MIN_WORK
+
+
+def _may_have_caused(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> bool:
     limits = sizes.without_temporary(attempts.size_limits)
     size = len(attempt.members)
     if limits.fallback is None or limits.fallback == size or not sizes.is_usable(limits, limits.fallback):
@@ -126,11 +161,10 @@ def may_have_caused(attempts: Attempts, attempt: Attempt, failure: WorkerFailed,
         return True
     if not failure.signature:  # The agent cannot always recognize that a rank was killed for its memory.
         return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
-    may_have_trained = not attempts.uses_state and _worked_seconds(attempt) >= MIN_WORK
-    return not may_have_trained or failure.signature == attempts.last_signature
+    return not _may_have_trained(attempts, attempt) or failure.signature == attempts.last_signature
 
 
-def record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float) -> Attempts:
+def _record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float) -> Attempts:
     """Make the job avoid the size of a failed attempt. ``now`` is on the broker's clock."""
     size = len(attempt.members)
     failed = {one.size: one for one in attempts.size_limits.failed}
@@ -138,7 +172,9 @@ def record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, 
     count = 1 if earlier is None else earlier.count + 1
     first_at = now if earlier is None else earlier.first_at
     outlasts_outage = count > 1 and now - first_at >= retry_period(attempts.worked_seconds)
-    node = attempt.members[failure.rank].node
+    node = None if failure.unattributed else attempt.members[failure.rank].node
+    if earlier is not None and earlier.node != node:
+        node = None
     failed[size] = FailedSize(size, failure.error, node, count, first_at, failure.fatal or outlasts_outage)
     backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
     # The attempt has not trained, so the position of a stream does not tie the job to this size.

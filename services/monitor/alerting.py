@@ -102,7 +102,10 @@ def reconcile(
         if current is None and active in evaluated:
             absent_since[key] = pending.absent_since.get(key, now)
             release = max(releases[key], clear_delay(raised_at.get(key, ())))
-            if status.finished is not None or now - absent_since[key] >= release:
+            observed_at = pending.found_since.get((active, alert.subject), absent_since[key])
+            # A remedy is applied once per incident, so the problem of a new process must be a new incident.
+            is_replaced = alert.remedy == "replace" and status.mode == "restart" and status.changed >= observed_at
+            if status.finished is not None or is_replaced or now - absent_since[key] >= release:
                 events.append(_cleared(alert, "resolved"))
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
 

@@ -26,7 +26,7 @@ SCALE_UP_DELAY = 30.0  # Seconds for which more workers must be better before sc
 SCALE_DOWN_DELAY = 300.0  # Seconds for which fewer workers must be better before scaling down is recommended.
 NODE_REQUEST_RETRY = 300.0  # Seconds after which a request for nodes is repeated if it has not been met.
 NODE_RELEASE_DELAY = 60.0  # Seconds after a request for nodes during which no node is released.
-NO_STATE_DELAY = 60.0  # Seconds for which ranks may run without `reknit.State` before an alert explains the effect.
+NO_STATE_DELAY = 60.0  # Seconds for which ranks may run collectives without `reknit.State` before an alert.
 MEMORY_HEADROOM = 1.25  # Memory needed for a new worker, as a multiple of the largest worker's memory.
 
 
@@ -95,7 +95,9 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
     goal, status = goal_of(view), view.status
     if goal is None:
         return ()
-    if view.lacks_state and status.members:
+    if view.lacks_state:
+        if not status.reported.collective_rate:  # A setup may take any time, but does not keep running collectives.
+            return ()
         reason = "--autoscale has no effect, because the script has not started a loop of reknit.State"
         hint = "if the script has finished its setup, add reknit.State, so that a resize loses no steps"
         return (Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),)

@@ -165,7 +165,8 @@ class View:
     @property
     def lacks_state(self) -> bool:
         """Whether the job is in restart mode, and its script has not started a loop of ``reknit.State``."""
-        return self.status.mode == "restart" and self.status.reported.step is None
+        has_stepped = self.scalings.throughput.first_step is not None
+        return self.status.mode == "restart" and self.status.reported.step is None and not has_stepped
 
     def report(self) -> dict[str, Any]:
         """Compute the job's report, which docs/reference/report.md describes.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from reknit.cli.status_lines import summary_lines
-from reknit.events import JobScaled, TargetsSet
+from reknit.events import JobRestartRequested, JobScaled, TargetsSet, UsableSizes, UsableSizesReported
 from reknit.services.membership.state import MembershipState
+from reknit.status import requests
 from reknit.status.json_report import report
 from support.simulation.elastic_job import ElasticJob
 
@@ -83,16 +84,53 @@ def test_earlier_scale_command_does_not_exempt_a_later_node() -> None:
     assert "d" in job.service.events(TargetsSet)[-1].targets
 
 
-@pytest.mark.parametrize(("lost", "min_nodes", "layout"), [("b", 1, "cd"), ("c", 2, "bd"), ("c", 1, "b")])
-def test_spare_replaces_a_lost_node_unless_a_dispensable_node_is_flapping(
-    lost: str, min_nodes: int, layout: str
-) -> None:
+@pytest.mark.parametrize(("lost", "min_nodes", "layout"), [("b", 1, "cd"), ("c", 2, "bd"), ("c", 1, "bd")])
+def test_spare_replaces_a_lost_node_during_the_backoff(lost: str, min_nodes: int, layout: str) -> None:
     job = ElasticJob("abcd", min_nodes=min_nodes, max_nodes=2)
     for node in ("a", lost):
         job.run(15)
         job.lose(node, is_reported=True)
     job.run(10)
     assert sorted(job.layouts[-1]) == list(layout)
+
+
+def test_node_that_arrives_while_another_is_flapping_waits_until_a_user_restarts_the_job() -> None:
+    job = grown_job()
+    job.join("d")
+    job.lose("c", is_reported=True)
+    job.run(15)
+    assert job.layouts[-1] == list("ab")
+    job.service.publish(JobRestartRequested(run="r", reason="requested"))
+    job.run(8)
+    assert job.layouts[-1] == list("abd")
+
+
+def test_drain_by_a_user_is_not_flapping() -> None:
+    job = grown_job()
+    job.join("d")
+    job.service.publish(requests.drain(job.status(), "c"))
+    job.lose("c", is_reported=True)
+    job.run(8)
+    assert job.layouts[-1] == list("abd")
+
+
+def test_replacement_does_not_wait_when_the_job_has_trained_long_enough_before_the_loss() -> None:
+    job = grown_job(max_nodes=3)
+    job.run(150)
+    job.lose("b", is_reported=True)
+    job.run(15)
+    job.join("d")
+    job.run(3)
+    assert job.sizes == [2, 3, 2, 3]
+
+
+def test_growth_that_the_ranks_keep_rejecting_becomes_rare() -> None:
+    job = grown_job()
+    for _ in range(800):
+        if job.world is not None and len(job.world.members) == 3:
+            job.service.publish(UsableSizesReported("r", job.world.generation, "state", UsableSizes((2,), "a reason")))
+        job.run(1)
+    assert job.sizes.count(3) == 4
 
 
 def training_share(up: int, down: int, *, new_names: bool, is_reported: bool, seconds: int, **options: object) -> float:

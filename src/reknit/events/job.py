@@ -70,6 +70,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     grow_after: float = 4.0  # Restart mode: the seconds of training before growth, per second that resizes have cost.
     resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
+    resume_size: int | None = None  # The world size that saved the checkpoint from which the run resumes.
     first_run: str = ""  # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
     init_from: str = ""  # File or directory with the initial weights. Empty uses the script's own initialization.
     init_digest: str = ""  # Hexadecimal hash of the initial weights.
@@ -145,6 +146,7 @@ class DrainRequested(Event, frozen=True, tag="job.drain"):
     reason: str = ""
     replace: bool = False  # Whether the worker stays until a replacement on its node has joined the ring.
     alert: str = ""  # `Alert.incident` of the alert that caused the request, or empty if a user made it.
+    is_manual: bool = False  # Whether a user has requested the drain, as opposed to a preemption or a host list.
 
 
 class JobStopRequested(Event, frozen=True, tag="job.stop"):

@@ -40,7 +40,7 @@ class FailedSize(Part, frozen=True):
 
     size: int
     error: str  # The root cause of the latest failure.
-    node: str  # The node of that root cause.
+    node: str | None  # The node of the root cause, if it was the same in all failures.
     count: int
     first_at: float  # The time of the first failure, on the broker's clock.
     is_persistent: bool  # Whether the job waits for another size instead of retrying this one.

@@ -433,7 +433,9 @@ def _with_lineage(spec: JobSubmitted, line: Lineage, last: RunRecord | None) -> 
     The ID of the original run is taken from `last` if possible, because that run's checkpoints may have been deleted.
     """
     known = (last.first_run or last.run) if last is not None and line.runs.intersection(last.runs) else ""
-    return msgspec.structs.replace(spec, resume=True, resume_run=line.run, first_run=known or min(line.runs))
+    first_run = known or min(line.runs)
+    saved_size = line.latest.workers or None
+    return msgspec.structs.replace(spec, resume=True, resume_run=line.run, resume_size=saved_size, first_run=first_run)
 
 
 def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:

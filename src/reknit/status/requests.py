@@ -53,7 +53,7 @@ def drain(status: Status, target: str, reason: str = "", *, replace: bool = Fals
     removes_rank = target not in nodes and not replace
     if removes_rank and (cause := sizes.reason_against(status.size_limits, len(status.members) - 1)):
         raise UsageError(f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`")
-    return DrainRequested(target=target, reason=reason, replace=replace)
+    return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
 
 
 def scale(status: Status, workers: int) -> JobScaled:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from reknit.checkpoint.local_cache import list_checkpoints
 from support.launchers import Command, Sandbox
 from support.timeouts import TIMEOUT
 
@@ -108,6 +109,28 @@ def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandb
     for node in (first, spare):
         assert node.wait(TIMEOUT) == 128 + signal.SIGTERM, node.shown
         assert "failed to save" not in node.shown
+
+
+def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
+    """The remaining rank restores the snapshot and fails, so the job saves that snapshot when its wait times out."""
+    script = sandbox.script("train.py", WITH_STATE + "    assert size == 3\n")
+    directory = str(script.parent / "checkpoints")
+
+    def start(node: str) -> Command:
+        flags = ["--nnodes", "1,3", "--last-call", "300", "--rdzv-conf", "join_timeout=20"]
+        flags += ["--checkpoint-dir", directory, "--checkpoint-every-steps", "100000"]
+        return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
+
+    first = start("a")
+    first.until("restart mode")
+    spare = start("b")
+    lost = start("c")
+    first.until("size 3 resumed=False")
+    lost.signal(signal.SIGKILL)
+    for node in (first, spare):
+        assert node.wait(TIMEOUT) == 69, node.shown
+    manifests = [one.manifest for one in list_checkpoints(directory, JOB)]
+    assert [(manifest.step >= 4, manifest.workers) for manifest in manifests] == [(True, 3)], first.shown
 
 
 def test_scaled_job_returns_when_its_first_optimizer_step_fails(sandbox: Sandbox) -> None:

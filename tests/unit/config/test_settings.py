@@ -126,6 +126,12 @@ def test_invalid_config_file_error_names_file_and_gives_hint(
     assert hint in raised.value.hint
 
 
+@pytest.mark.parametrize("value", ["[1, 2, 4]", "'1,2,4'"])
+def test_config_file_accepts_a_list_of_node_counts(tmp_path: Path, value: str) -> None:
+    (tmp_path / "reknit.toml").write_text(f"nnodes = {value}\n")
+    assert resolve({}, {}, tmp_path).job.nnodes == NodeSpan(1, 4, (1, 2, 4))
+
+
 def test_keys_may_be_written_with_hyphens(tmp_path: Path) -> None:
     (tmp_path / "reknit.toml").write_text('checkpoint-every-steps = 5\nnnodes = 3\nnproc-per-node = "auto"\n')
     found = resolve({}, {}, tmp_path)

@@ -23,6 +23,8 @@ class Job(ReducerHarness[View]):
         self.generation = 0
         self.members: tuple[events.Member, ...] = ()
         self.step = 1.0
+        self.collective_rate = 0.0
+        self.rss = 0
         self.publish(events.JobSubmitted(run="r", script="t.py", mode="restart", max_nodes=11, **spec))
 
     def start(self, size: int, work: events.Workload | None) -> None:
@@ -41,12 +43,12 @@ class Job(ReducerHarness[View]):
 
     def train(self, seconds: int, step_seconds: float | None, **node: Any) -> None:
         for _ in range(seconds):
-            progress = events.NodeProgress()
+            progress = events.NodeProgress(collective_rate=self.collective_rate)
             if step_seconds is not None:
                 self.step += 1 / step_seconds
                 progress = events.NodeProgress(int(self.step), step_seconds)
             for m in self.members:
-                rank = events.WorkerHeartbeat(m.worker, m.incarnation, 0, 0, 0)
+                rank = events.WorkerHeartbeat(m.worker, m.incarnation, 0, 0, 0, rss=self.rss)
                 self.heartbeat(events.NodeHeartbeat(node=m.node, ranks=(rank,), progress=progress, **node))
             self.tick(1.0, every=1.0)
 
@@ -92,7 +94,21 @@ def test_nodes_are_released_only_after_the_job_has_trained_without_them() -> Non
 def test_alerts_explain_why_a_job_without_state_is_not_changed() -> None:
     job = Job(autoscale="act,cost", predict_failures="act")
     job.start(2, None)
+    job.train(90, None)
+    assert ("scaling-recommended", "j") not in job.state.raised, "a long setup is no evidence"
+    job.collective_rate = 5.0
     job.train(90, None, pressure={"memory": 0.5})
     assert not job.recommended
     assert "reknit.State" in job.state.raised["scaling-recommended", "j"].reason
     assert "reknit.State" in job.state.raised["memory-low", "n0"].suggestion
+
+
+def test_leak_that_recurs_soon_after_a_restart_is_a_new_incident() -> None:
+    job = Job(predict_failures="act")
+    for _ in range(2):
+        job.start(1, events.Workload(1.0))
+        for second in range(1, 25):
+            job.rss = second << 27
+            job.train(1, 1.0, memory_free=1 << 30)
+    proposals = [alert for alert in job.events(events.Alert) if (alert.remedy, alert.state) == ("replace", "raised")]
+    assert [alert.number for alert in proposals] == [1, 2]

@@ -226,3 +226,47 @@ def test_job_retries_smaller_sizes_and_then_waits_for_the_size_that_worked() -> 
     assert "failed to start training at world size 4" in job.world.awaiting
     job.join("d")
     assert (job.layout, job.world.restarts) == ("aabbdd", 1)
+
+
+@pytest.mark.parametrize("setup_seconds", [0, 300])
+def test_requeued_job_returns_to_the_size_of_its_checkpoint(setup_seconds: int) -> None:
+    job = Job("abc", min_nodes=2, resume_size=4)
+    job.worked = setup_seconds
+    job.fail(0, 1, FATAL)
+    assert (job.layout, job.end) == ("aabb", None)
+    job.fail(0, 1, FATAL)
+    assert "a restart would not help" in job.end.reason
+
+
+@pytest.mark.parametrize("resume_size", [2, 8])
+def test_requeued_job_does_not_wait_for_the_size_of_its_checkpoint(resume_size: int) -> None:
+    job = Job("abc", min_nodes=2, resume_size=resume_size)
+    job.fail(0, 1, FATAL)
+    assert "a restart would not help" in job.end.reason
+
+
+def test_size_that_failed_on_a_new_node_is_tried_once_with_another_node() -> None:
+    job = Job("ab", max_nodes=3)
+    job.train()
+    job.grow("c")
+    job.fail(5)
+    job.train()
+    job.grow("d")
+    assert job.layout == "aabbdd"
+    job.fail(5)
+    job.train()
+    job.join("e")
+    job.wait(5)
+    assert (job.world.status, job.layout) == ("running", "aabb")
+
+
+@pytest.mark.parametrize(("worked", "waits"), [(0, True), (20, False)])
+def test_script_that_always_fails_after_the_loss_of_a_node_ends_the_run(worked: int, waits: bool) -> None:
+    job = Job("abc", max_restarts=1, stop_on_repeat=False, join_timeout=10)
+    job.lose("c")
+    job.worked = worked
+    for _ in range(4 if waits else 2):
+        job.fail(0)
+    job.wait(12)
+    assert VALUE_ERROR.summary in job.end.reason
+    assert job.end.missing_nodes == waits
