@@ -9,6 +9,7 @@ from collections.abc import Collection
 
 from reknit.events import Evidence
 from reknit.events.job import JOIN_TIMEOUT
+from reknit.run import sizes
 from reknit.runtime.formatting import format_count, format_names
 
 from . import node_selection
@@ -140,7 +141,10 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
         return f"{format_count(needed - len(live), 'more node')} ({details})"
     if not node_selection.can_run(log_state, live, now + local.ahead):
         counts = node_selection.rank_counts(log_state, sorted(live))
-        cause = node_selection.reason_against(log_state, counts, log_state.attempts.size_limits)
+        limits = log_state.attempts.size_limits
+        # The error at a smaller size matters more than the reason for which some nodes would be spares.
+        largest = node_selection.select(log_state, counts, sizes.without_failures(limits))
+        cause = node_selection.reason_against(log_state, largest or counts, limits)
         return f"a usable number of nodes ({len(live)} present: {_names(live)}; {cause})"
     if holders := _unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"

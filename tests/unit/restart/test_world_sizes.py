@@ -270,3 +270,12 @@ def test_script_that_always_fails_after_the_loss_of_a_node_ends_the_run(worked: 
     job.wait(12)
     assert VALUE_ERROR.summary in job.end.reason
     assert job.end.missing_nodes == waits
+
+
+def test_wait_names_the_error_of_the_script_when_a_node_is_a_spare() -> None:
+    job = Job("abc", max_nodes=3, node_counts=(1, 3))
+    job.train()
+    job.lose("c")
+    job.fail(0, 1, FATAL)
+    job.wait(2)
+    assert VALUE_ERROR.summary in job.world.awaiting

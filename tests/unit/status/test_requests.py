@@ -28,7 +28,7 @@ def job_with_node() -> Status:
 
 def test_valid_request_returns_event() -> None:
     assert requests.drain(job("n-0", "n-1"), "n-0", "hot") == DrainRequested(target="n-0", reason="hot", is_manual=True)
-    replaced = DrainRequested(target="n-0", replace=True)
+    replaced = DrainRequested(target="n-0", replace=True, is_manual=True)
     assert requests.drain(job("n-0"), "n-0", replace=True) == replaced, (
         "the last worker can be replaced, because its replacement joins first"
     )
