@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 from typing import NamedTuple
 
 _REGULAR_SHARE = 0.9  # A gradient scaler occasionally skips an optimizer step, which joins two accumulations.
@@ -43,6 +44,7 @@ class ShortUpdate:
 
     iterations: int
     expected: int
+    can_discard: bool = True  # Whether saving has been suspended since that step.
 
 
 @dataclasses.dataclass(slots=True)
@@ -50,34 +52,43 @@ class _Comparison:
     before: Update
     declared_size: int | None
     updates: list[Update | None] = dataclasses.field(default_factory=list)  # None is at the edge of an epoch.
+    has_resumed_saving: bool = False
 
-    def longer_lengths(self) -> set[float]:
-        """Return the lengths that would keep the global batch or the accumulation, if the first update was shorter."""
-        if not self.updates or (first := self.updates[0]) is None:
-            return set()
-        lengths = (self.before.iterations_like(first), self.before.iterations)
-        return {length for length in lengths if length > first.iterations and length == int(length)}
+    def longer_lengths(self) -> range:
+        """Return the accumulations that would show the first update to be short, and for which saving is suspended."""
+        if self.has_resumed_saving or not self.updates or (first := self.updates[0]) is None:
+            return range(0)
+        before = self.before
+        equivalent = before.iterations_like(first)
+        if first.iterations == equivalent:
+            return range(0)
+        # The script may keep its accumulation, or derive it with a division that rounds at either size.
+        exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
+        longest = max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
+        return range(first.iterations + 1, longest + 1)
 
     def steady_update(self) -> Update | None:
         """Return the usual update at the new size, once it is known."""
         first = self.updates[0]
         is_declared = self.declared_size is not None and self.declared_size == self.before.samples
-        if first is not None:
+        if first is not None and is_declared:
             equivalent = self.before.iterations_like(first)
             if first.iterations == equivalent:
                 return first
             # Until the loop has continued, the first update may be the last one of an epoch of unknown length.
-            if is_declared and first.iterations < equivalent and len(self.updates) > 1:
+            if first.iterations < equivalent and len(self.updates) > 1:
                 return first._replace(iterations=int(equivalent))
         latest = self.updates[-1]
         return latest if self.updates[-2:] == [latest, latest] else None
 
-    def finding(self, steady: Update) -> ChangedBatch | ShortUpdate | None:
-        if (first := self.updates[0]) is not None and steady.iterations in self.longer_lengths():
-            return ShortUpdate(first.iterations, steady.iterations)
-        if self.before.samples is None or steady.samples is None or self.before.samples == steady.samples:
-            return None
-        return ChangedBatch(self.before.samples, steady.samples)
+    def findings(self, steady: Update) -> list[ChangedBatch | ShortUpdate]:
+        found: list[ChangedBatch | ShortUpdate] = []
+        if self.before.samples is not None and steady.samples is not None and self.before.samples != steady.samples:
+            found.append(ChangedBatch(self.before.samples, steady.samples))
+        if (first := self.updates[0]) is not None and first.iterations < steady.iterations:
+            can_discard = steady.iterations in self.longer_lengths()
+            found.append(ShortUpdate(first.iterations, steady.iterations, can_discard))
+        return found
 
 
 class BatchMeter:
@@ -116,7 +127,7 @@ class BatchMeter:
     @property
     def is_unconfirmed(self) -> bool:
         """Whether the weights must not be saved yet, because they may contain a :class:`ShortUpdate`."""
-        lengths = set() if self._comparison is None else self._comparison.longer_lengths()
+        lengths = () if self._comparison is None else self._comparison.longer_lengths()
         return self._iterations < max(lengths, default=0)
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
@@ -138,7 +149,7 @@ class BatchMeter:
 
     def iteration_completed(
         self, samples: int | None, *, has_stepped: bool, is_irregular: bool
-    ) -> ChangedBatch | ShortUpdate | None:
+    ) -> list[ChangedBatch | ShortUpdate]:
         """Count an iteration, and return what a resize has changed as soon as that is known.
 
         Args:
@@ -150,8 +161,8 @@ class BatchMeter:
         self._is_partial |= is_irregular
         if not has_stepped:
             if self._comparison is not None and self._comparison.longer_lengths() and not self.is_unconfirmed:
-                self._comparison = None  # Saving continues, so the job can no longer return to the saved state.
-            return None
+                self._comparison.has_resumed_saving = True
+            return []
         update = None if self._is_partial else Update(self._iterations, samples, self._world_size)
         self._iterations = 0
         self._is_partial = False
@@ -160,11 +171,11 @@ class BatchMeter:
             self._latest = update
         return self._compare(update)
 
-    def _compare(self, update: Update | None) -> ChangedBatch | ShortUpdate | None:
+    def _compare(self, update: Update | None) -> list[ChangedBatch | ShortUpdate]:
         if (comparison := self._comparison) is None:
-            return None
+            return []
         comparison.updates.append(update)
         steady = comparison.steady_update()
         if steady is not None or len(comparison.updates) > _COMPARED_UPDATES:
             self._comparison = None
-        return None if steady is None else comparison.finding(steady)
+        return [] if steady is None else comparison.findings(steady)

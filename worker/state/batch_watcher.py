@@ -25,6 +25,10 @@ _MISSED_LAST_UPDATE = (
     "warning: the script steps its optimizer in the last batch of other epochs, but did not in a resumed epoch, so the "
     f"weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}"
 )
+_COUNTER_HINT = (
+    "if the script counts micro-batches, reset the counter after each optimizer step, or convert it in on_resize (see "
+    "docs/how-to/resize.md)"
+)
 
 
 class BatchWatcher:
@@ -80,17 +84,26 @@ class BatchWatcher:
         has_stepped = self._optimizer_steps.update_step == step
         if is_last and not is_skipped:
             self._check_epoch_end(step, has_stepped=has_stepped)
-        match self.meter.iteration_completed(samples, has_stepped=has_stepped, is_irregular=is_last or is_skipped):
+        is_irregular = is_last or is_skipped
+        for finding in self.meter.iteration_completed(samples, has_stepped=has_stepped, is_irregular=is_irregular):
+            self._report(finding)
+
+    def _report(self, finding: ChangedBatch | ShortUpdate) -> None:
+        match finding:
             case ChangedBatch(before, after):
                 self._group.report(
                     f"the resize changed the global batch size from {before} to {after}; "
                     "reknit.accumulation_steps() can keep it constant"
                 )
+            case ShortUpdate(iterations, expected, can_discard=False):
+                self._group.report(
+                    f"warning: the first optimizer step after the resize had only {iterations} of {expected} "
+                    f"micro-batches, and remains in the weights; {_COUNTER_HINT}"
+                )
             case ShortUpdate(iterations, expected):
                 reason = (
                     f"the first optimizer step at that size had only {iterations} of {expected} micro-batches, and was "
-                    "discarded; if the script counts micro-batches, reset the counter after each optimizer step, or "
-                    "convert it in on_resize (see docs/how-to/resize.md)"
+                    f"discarded; {_COUNTER_HINT}"
                 )
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
 

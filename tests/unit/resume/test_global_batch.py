@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import math
+from collections.abc import Callable
+
 import pytest
 
 from reknit.runtime.errors import UsageError
@@ -33,7 +37,7 @@ def train(meter: BatchMeter, samples: int | None, lengths: list[int], *, is_irre
         for length in lengths
         for index in range(1, length + 1)
     ]
-    return [finding for finding in findings if finding is not None]
+    return [finding for found in findings for finding in found]
 
 
 @pytest.mark.parametrize(
@@ -53,6 +57,32 @@ def test_resize_is_judged_by_optimizer_steps(world_size: int, samples: int, leng
     meter = resized(world_size)
     assert train(meter, samples, lengths) == expected
     assert not meter.is_unconfirmed
+
+
+@pytest.mark.parametrize("divide", [math.floor, math.ceil])
+@pytest.mark.parametrize("target", [32, 48, 100])
+def test_running_counter_is_reported_when_script_rounds(divide: Callable[[float], int], target: int) -> None:
+    for old_size, new_size in itertools.permutations(range(1, 7), 2):
+        before = Update(divide(target / (4 * old_size)), 4 * old_size, old_size)
+        after = Update(divide(target / (4 * new_size)), 4 * new_size, new_size)
+        assert before.samples is not None
+        assert after.samples is not None
+        for first in range(1, after.iterations + 1):
+            expected: list[object] = []
+            if before.samples != after.samples:
+                expected.append(ChangedBatch(before.samples, after.samples))
+            if first < after.iterations:
+                has_other_samples = first * 4 * new_size != before.samples
+                expected.append(ShortUpdate(first, after.iterations, can_discard=has_other_samples))
+            meter = BatchMeter(new_size)
+            meter.resume(before, is_resized=True, declared_size=None)
+            assert train(meter, 4 * new_size, [first, after.iterations, after.iterations]) == expected
+            assert not meter.is_unconfirmed
+
+
+def test_comparison_continues_after_saving_has_resumed() -> None:
+    assert train(resized(3), 12, [2, 9, 9]) == [ChangedBatch(48, 108), ShortUpdate(2, 9, can_discard=False)]
+    assert train(resized(3), 12, [2, 8, 4, 4]) == [ShortUpdate(2, 4, can_discard=False)]
 
 
 def test_declared_batch_reveals_short_update_at_next_update() -> None:
