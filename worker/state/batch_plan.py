@@ -31,6 +31,11 @@ class BatchPlan(msgspec.Struct, frozen=True):
         """The number of samples in an optimizer step."""
         return self.samples_per_batch * self.accumulation_steps
 
+    def has_batch(self, batch: GlobalBatch) -> bool:
+        """Return whether these settings give each rank the same number of samples in a step as ``batch`` does."""
+        has_same_replicas = self.model_parallel_size == batch.model_parallel_size
+        return has_same_replicas and self.global_batch_size == batch.global_batch_size
+
     def at(self, world_size: int) -> BatchPlan:
         """Return the same settings for another world size."""
         return msgspec.structs.replace(self, world_size=world_size)
@@ -45,18 +50,26 @@ class Constraints:
     epoch_samples: int | None = None  # The length of an epoch, if it ends before the dataset does.
 
 
-def usable_sizes(plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> UsableSizes:
-    """Return the world sizes at which each step has the samples of ``plan``, given the script's current settings."""
+def usable_sizes(
+    plan: BatchPlan, script: BatchPlan, constraints: Constraints, declared: GlobalBatch | None = None
+) -> UsableSizes:
+    """Return the world sizes at which each step has the samples of ``plan``, given the script's current settings.
+
+    If those settings give the batch that the script has ``declared``, the script adapts itself to all of its sizes.
+    """
     if constraints.fixed_size is not None:
         return UsableSizes((plan.world_size,), constraints.fixed_size)
     sizes = {plan.world_size}
-    if script.global_batch_size == plan.global_batch_size:
+    is_adapted = script.global_batch_size == plan.global_batch_size
+    if is_adapted:
         sizes.add(script.world_size)
     if constraints.fixed_accumulation is not None:
         return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation)
     # A script that divides its batch size by the world size may have rounded the result.
     layout = plan if plan.global_batch_size % script.micro_batch_size else script
     batch = GlobalBatch(plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size)
+    if is_adapted and declared is not None and script.has_batch(declared):
+        batch = declared
     derivable = batch.world_sizes()
     reason = batch.reason
     samples = constraints.epoch_samples
@@ -66,7 +79,17 @@ def usable_sizes(plan: BatchPlan, script: BatchPlan, constraints: Constraints) -
             f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that drop_last or a limit "
             "has shortened"
         )
+    if declared is None and plan.accumulation_steps == 1 and plan.micro_batch_size > 1:
+        reason += f"; to use more ranks, set the batch size per device to {_declaration(plan)}"
     return UsableSizes(tuple(sorted(sizes.union(derivable))), reason)
+
+
+def _declaration(plan: BatchPlan) -> str:
+    """Return the call that computes a rank's share of the global batch."""
+    arguments = f"global_batch_size={plan.global_batch_size}, micro_batch_size=1"
+    if plan.model_parallel_size > 1:
+        arguments += f", model_parallel_size={plan.model_parallel_size}"
+    return f"reknit.accumulation_steps({arguments})"
 
 
 def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:

@@ -50,7 +50,7 @@ class BatchPlanner:
 
     def apply(self, plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> int:
         """Report the usable sizes, and return the accumulation. At an unusable size, this ends the attempt."""
-        usable = batch_plan.usable_sizes(plan, script, constraints)
+        usable = batch_plan.usable_sizes(plan, script, constraints, declared_batch())
         usable_sizes.report(f"trainer-{self._training}", usable, world_size=script.world_size)
         steps = batch_plan.accumulation_steps(plan, script)
         self.plans[self._training] = plan

@@ -6,6 +6,7 @@ import pytest
 
 from reknit.runtime.errors import UsageError
 from reknit.worker.state.batch_plan import BatchPlan, Constraints, accumulation_steps, usable_sizes
+from reknit.worker.state.global_batch import GlobalBatch
 
 PLAN = BatchPlan(world_size=2, micro_batch_size=4, accumulation_steps=4)
 
@@ -34,6 +35,25 @@ def test_size_is_unusable_however_the_script_rounds(script: BatchPlan) -> None:
 def test_changed_global_batch_is_not_overridden(script: BatchPlan) -> None:
     with pytest.raises(UsageError, match="--init-from"):
         accumulation_steps(PLAN, script)
+
+
+@pytest.mark.parametrize(
+    ("script", "declared", "expected"),
+    [
+        pytest.param(BatchPlan(2, 6, 1), None, (1, 2), id="undeclared"),
+        pytest.param(BatchPlan(2, 6, 1), GlobalBatch(12, 1), (1, 2, 3, 4, 6, 12), id="declared"),
+        pytest.param(BatchPlan(3, 4, 1), GlobalBatch(12, 2), (1, 2, 3, 6), id="grown"),
+        pytest.param(BatchPlan(3, 6, 1), GlobalBatch(12, 1), (1, 2), id="script ignores the result"),
+        pytest.param(BatchPlan(2, 6, 1), GlobalBatch(24, 1), (1, 2), id="batch of another training"),
+    ],
+)
+def test_declared_batch_permits_growth_without_accumulation(
+    script: BatchPlan, declared: GlobalBatch | None, expected: tuple[int, ...]
+) -> None:
+    usable = usable_sizes(BatchPlan(2, 6, 1), script, Constraints(), declared)
+    assert usable.sizes == expected
+    names_remedy = "reknit.accumulation_steps(global_batch_size=12, micro_batch_size=1)" in usable.reason
+    assert names_remedy == (declared is None)
 
 
 def test_tensor_parallel_ranks_share_their_samples() -> None:
