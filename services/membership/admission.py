@@ -206,10 +206,13 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     if log_state.spec is None or (log_state.scaled is None and not log_state.hosts):
         return {}
     capacities = _host_capacities(log_state)
-    if not capacities:
-        return {}
     if log_state.scaled is None:
         return {node: count for node, count in capacities.items() if count is not None}
+    # A node whose agent has died counts as present until a timeout, but it cannot run its share.
+    faulty = log_state.attempts.unhealthy | log_state.attempts.dead_agents
+    capacities = {node: limit for node, limit in capacities.items() if node not in faulty}
+    if not capacities:
+        return {}
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
     if log_state.scaled_for and log_state.mode == "ring":
         for name, limit in capacities.items():
@@ -230,8 +233,7 @@ def _whole_nodes(
     assert log_state.spec is not None
     attempts = log_state.attempts
     running = attempts.latest.nodes if attempts.latest is not None else set()
-    faulty = attempts.unhealthy | attempts.dead_agents
-    nodes = sorted(capacities, key=lambda name: (name in faulty, name not in running, log_state.nodes[name].seq))
+    nodes = sorted(capacities, key=lambda name: (name not in running, log_state.nodes[name].seq))
     counts = [capacities[name] or log_state.nodes[name].nproc for name in nodes]
     totals = [0, *itertools.accumulate(counts)]
     permitted = (number for number in log_state.spec.permitted_node_counts if number <= len(nodes))

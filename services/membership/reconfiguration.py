@@ -102,15 +102,23 @@ def propose_targets(state: MembershipState) -> TargetsSet | None:
         return None
     if not wanted:
         return None  # The host list no longer specifies slots, so nodes keep their current workers.
-    nodes = format_count(len(wanted), "node")
-    scaled = f"scaled to {format_count(log_state.scaled or 0, 'worker')} on {nodes}"
     return TargetsSet(
         run=log_state.run,
         targets=wanted,
-        reason=scaled if log_state.scaled is not None else f"the host list sets the worker count of {nodes}",
+        reason=_describe_targets(log_state, wanted),
         decided_by=state.proposer,
         spares=log_state.spec.spares if log_state.spec is not None else 0,
     )
+
+
+def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
+    nodes = format_count(len(targets), "node")
+    if log_state.scaled is None:
+        return f"the host list sets the worker count of {nodes}"
+    if log_state.mode == "ring":
+        return f"scaled to {format_count(log_state.scaled, 'worker')} on {nodes}"
+    requester = "the autoscaler" if log_state.scaled_for else "`reknit scale`"
+    return f"{requester} requested {format_count(log_state.scaled, 'rank')}"
 
 
 def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged | None:

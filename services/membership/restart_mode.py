@@ -43,7 +43,7 @@ from reknit.events import (
 )
 from reknit.run import sizes
 from reknit.run.hangs import find_hang
-from reknit.runtime.formatting import format_count
+from reknit.runtime.formatting import format_count, format_names
 
 from . import (
     growth,
@@ -65,6 +65,7 @@ from .root_cause import hang_failure, root_cause
 from .state import Attempt, Attempts, LocalObservations, LogState, MembershipState, Rollbacks, put
 
 _ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
+_MAX_NAMES = 8
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
 
@@ -428,16 +429,18 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
         return limited
     if is_larger and deferred is not None:
         return None if deferred == log_state.growth.announced else deferred
-    joining = next((report for report in waiting if is_larger and report.node in selected), None)
-    if plan.layout or plan.requests or (joining is not None and joining.depends_on_rank):
+    joining = [report for report in waiting if is_larger and report.node in selected]
+    if plan.layout or plan.requests or any(report.depends_on_rank for report in joining):
         reports = [NodeReady(node=node, run=log_state.run, members=()) for node in selected]
         chosen = [report.node for report in node_selection.in_rank_order(reports, attempt.members)]
         layout = tuple((node, counts[node]) for node in chosen) if plan.requests or is_larger else ()
         if (planned := resize_plan.propose(attempt, layout, log_state.run)) is not None or not plan.ready:
             return planned
     # The nodes that have asked for the resize stop the ranks themselves.
-    if joining is not None and not plan.requests:
-        return _world(state, "paused", f"node {joining.node} joined", planned=True)
+    if joining and not plan.requests:
+        noun = "node" if len(joining) == 1 else "nodes"
+        names = format_names(sorted(report.node for report in joining), _MAX_NAMES)
+        return _world(state, "paused", f"{noun} {names} joined", planned=True)
     return None
 
 

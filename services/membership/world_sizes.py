@@ -234,8 +234,9 @@ def announce_limit(
     reason = None
     is_deferred = False
     if log_state.scaled is not None:
-        if log_state.scaled != size:
-            reason = sizes.reason_against(limits, log_state.scaled)
+        is_rounded = size != log_state.scaled and size == sum(log_state.targets.values())
+        if is_rounded and (cause := sizes.reason_against(limits, log_state.scaled)):
+            reason = f"running {format_count(size, 'rank')} instead of {log_state.scaled}: {cause}"
         is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
     elif spares := counts.keys() - attempt.nodes:
         is_largest = sum(node_selection.select(log_state, counts, limits).values()) <= size

@@ -9,6 +9,7 @@ from reknit.leases import progress as leases
 from reknit.runtime.formatting import format_bandwidth, format_bytes, format_count, format_names
 from reknit.status.json_report import describe_nondeterminism, describe_reduction
 from reknit.status.progress import format_collective_rate, format_metric, format_step_time
+from reknit.status.status import GONE
 from reknit.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
@@ -40,7 +41,7 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         lines.append(("members", f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}"))
     if world["size_limit"] is not None:
         lines.append(("size", world["size_limit"]))
-    lines += _growth_lines(report) + _standby_lines(report) + _gradient_lines(report)
+    lines += _idle_lines(report) + _growth_lines(report) + _standby_lines(report) + _gradient_lines(report)
     if report["checkpoint"]["step"] >= 0:
         lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
     if warning := report["checkpoint"]["warning"]:
@@ -56,6 +57,15 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
         lines.append(("expected", text))
     return lines
+
+
+def _idle_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the summary line that names the nodes without workers, because the worker table omits them."""
+    if report["state"] not in {"running", "degraded"}:
+        return []
+    busy = {worker["node"] for worker in report["workers"] if worker["state"] not in GONE}
+    idle = [node["node"] for node in report["nodes"] if node["up"] and node["node"] not in busy]
+    return [("idle", f"no workers on {format_names(idle, 8)}")] if idle else []
 
 
 def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:

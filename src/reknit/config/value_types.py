@@ -203,7 +203,7 @@ LogFormat = Annotated[Literal["text", "json"], Meta(), _lowercase]
 # The formats of torchrun's flags.
 NodeRange = Annotated[
     NodeSpan,
-    Meta(description="a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX"),
+    Meta(description="a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX and STEP >= 1"),
     _node_span,
 ]
 WorkerCount = Annotated[int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count]

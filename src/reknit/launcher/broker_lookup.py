@@ -128,7 +128,7 @@ def store_id(directory: ControlDirectory, what: str = "password") -> str:
 def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     """Return the local directory that stores the job's event log, or None if the job uses an external broker."""
     endpoint = job.endpoint()
-    what = "server_name" if endpoint is not None and endpoint.key else "password"
+    what = "server_name" if endpoint is not None and (endpoint.key or endpoint.store) else "password"
     known = (endpoint.store or endpoint.password) if endpoint is not None else ""
     if known and known == store_id(home.up, what):
         return home.up

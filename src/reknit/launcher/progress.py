@@ -215,7 +215,7 @@ def line_of(  # noqa: PLR0911 - one return per event type
         case SizeLimited(reason=str(reason)):
             return reason, "yellow"
         case JobScaled():
-            return f"scaled to {format_worker_counts(event.workers)}", ""
+            return f"received a request to scale to {format_worker_counts(event.workers)}", ""
         case Alert() if event.alert in _ADVICE or (event.severity != "info" and event.alert not in _REDUNDANT_ALERTS):
             return _alert(event)
     return None

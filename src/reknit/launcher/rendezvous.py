@@ -22,6 +22,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from reknit.bus.bus import Bus
 from reknit.config.address import join
 from reknit.config.address_family import loopback
@@ -38,7 +40,7 @@ from .torchrun_flags import Rendezvous
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
 _LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
-_SERVER_NAME = re.compile(rb'"server_name":"rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+)"')
+_SERVER_NAME = re.compile(rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+))"')
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,6 +61,7 @@ class RendezvousRole:
 class _Greeting:
     """What a broker reveals about its job before authentication."""
 
+    server_name: str
     id_hash: str
     resumes: bool
     job: str
@@ -144,9 +147,15 @@ async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> 
     )
     # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the host itself.
     everywhere = "::" if ":" in meeting.address else "0.0.0.0"  # noqa: S104
-    plane.configure(endpoint, at.host if is_loopback(at.host) else everywhere, at.port, credentials)
+    interface = at.host if is_loopback(at.host) else everywhere
+    plane.configure(endpoint, interface, at.port, credentials)
     if meeting.may_host:
         await _start_broker(meeting, plane)
+    if not plane.ours and (greeting := await _read_greeting(at)) is not None:
+        # This node has a store with the same password if it has lost the race for the port, or hosted an earlier run.
+        # The server name keeps commands such as `reknit status` from reading that store.
+        endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
+        plane.configure(endpoint, interface, at.port, credentials)
     try:
         return await Bus.connect(endpoint, source=source, timeout=at.timeout)
     except Unauthorized:
@@ -211,7 +220,7 @@ async def _read_greeting(at: Rendezvous) -> _Greeting | None:
                 writer.close()
     except (OSError, ValueError):
         return None
-    return _Greeting(match[1].decode(), match[2] == b"1", match[3].decode()) if match else None
+    return _Greeting(match[1].decode(), match[2].decode(), match[3] == b"1", match[4].decode()) if match else None
 
 
 def _own_address(at: Rendezvous) -> str:

@@ -25,6 +25,7 @@ def with_node(
                 host=event.host,
                 labels=event.labels,
                 capacity=event.capacity,
+                liveness=event.liveness or None,
                 up=True,
                 left="",
                 left_at=0.0,
@@ -51,6 +52,21 @@ def with_node(
         case NodeQuarantined():
             known = dataclasses.replace(known, held={**known.held, event.cause: event})
     return _put(status, known)
+
+
+def with_dead_agent(status: Status, address: str, wall: float) -> Status:
+    """Mark a node and all of its ranks as lost if `address`, which has refused a connection, is that of its agent."""
+    node = next((node for node in status.nodes.values() if node.up and node.liveness == address), None)
+    if node is None:
+        return status
+    reason = "its agent has died"
+    lost = {
+        name: dataclasses.replace(worker, state="lost", note=reason, current=False)
+        for name, worker in status.workers.items()
+        if worker.node == node.node and worker.state not in GONE
+    }
+    status = dataclasses.replace(status, workers={**status.workers, **lost})
+    return with_node(status, AgentLeft(node=node.node, reason=reason, lost=True), wall)
 
 
 def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:

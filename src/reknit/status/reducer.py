@@ -65,7 +65,7 @@ from reknit.run import history, lifecycle, sizes
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
 from .exit_status import describe_worker_exit, exited_cleanly, failure_line
-from .nodes import count_exit, mark_node_found, record_last_seen, with_health, with_node
+from .nodes import count_exit, mark_node_found, record_last_seen, with_dead_agent, with_health, with_node
 from .status import (
     GONE,
     MAX_LOSS_POINTS,
@@ -160,6 +160,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return change(status, finished=event, lost={}, partitioned=frozenset())
         case AgentJoined() | AgentLeft() | NodeQuarantined():
             return with_node(status, event, wall, seq)
+        case WorkerUnreachable(refused=True):
+            return _apply_worker_event(with_dead_agent(status, event.address, wall), event, now)
         case NodeUnhealthy() if event.run == status.run:
             return with_health(status, event)
         case HostsListed() if event.run == status.run:

@@ -87,6 +87,7 @@ class Node:
     left: str = ""  # Why the node left. Empty while it is up.
     left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
     lost: bool = False  # Whether the node was declared lost. Such a node can return without joining again.
+    liveness: str | None = None  # The address that accepts connections for as long as the node's agent exists.
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
     arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
     seen: float = 0.0  # Unix time of the node's latest event.

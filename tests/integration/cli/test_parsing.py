@@ -50,7 +50,7 @@ def rejected(*args: str, code: int = 2) -> str:
         (["broken.py"], "def broken("),
         (
             ["--nnodes", "3:2", "fine.py"],
-            "MIN:MAX[:STEP] with 1 <= MIN <= MAX, not '3:2' (from flag --nnodes)",
+            "MIN:MAX[:STEP] with 1 <= MIN <= MAX and STEP >= 1, not '3:2' (from flag --nnodes)",
         ),
         (["--nnodes", "2:8:0", "fine.py"], "nnodes must be a number of nodes"),
         (["--ring", "--nnodes", "1,2,4", "fine.py"], "--nnodes 1,2,4 cannot be combined with --ring"),

@@ -23,6 +23,7 @@ from reknit.events import (
     TargetsSet,
     UsableSizes,
     UsableSizesReported,
+    WorkerUnreachable,
 )
 from reknit.run.memory import remember
 from reknit.services.membership.node_selection import select
@@ -167,6 +168,36 @@ def test_scale_is_rounded_to_a_usable_size(requested: int, expected: int) -> Non
     job.desk.publish(JobScaled(workers=requested))
     job.wait(0.5)
     assert sum(job.desk.events(TargetsSet)[-1].targets.values()) == expected
+
+
+def test_scale_assigns_no_ranks_to_a_dead_node() -> None:
+    job = Job("abcd")
+    job.report(1, 2, 4, 8)
+    job.alive.remove("b")
+    job.desk.publish(WorkerUnreachable(worker="b-0", incarnation=3, address="b:1", refused=True))
+    job.restart()
+    job.desk.publish(JobScaled(workers=3))
+    job.wait(0.5)
+    targets = job.desk.events(TargetsSet)[-1]
+    assert targets.targets == {"a": 1, "c": 1, "d": 0}
+    assert targets.reason == "`reknit scale` requested 3 ranks"
+
+
+def test_rounding_is_announced_only_at_the_rounded_size() -> None:
+    job = Job("ab")
+    job.report(2, 4, 8)
+    for requested in (9, 5):
+        job.desk.publish(JobScaled(workers=requested))
+        job.wait(0.5)
+    [limited] = job.desk.events(SizeLimited)
+    assert limited.reason.startswith("running 4 ranks instead of 5: ")
+
+
+def test_restart_names_all_joining_nodes() -> None:
+    job = Job("ab", node_counts=(2, 4))
+    job.join("c")
+    job.grow("d")
+    assert job.world.reason.endswith("because nodes c, d joined")
 
 
 def test_restrictions_survive_the_loss_of_the_event_log() -> None:

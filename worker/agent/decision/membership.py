@@ -49,7 +49,7 @@ def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
     target = event.targets.get(state.node)
     if event.run != state.run or target is None or target == state.target:
         return Decision(state)
-    return _scale_to_target(replace(state, target=target), target, event.spares, now)
+    return _scale_to_target(replace(state, target=target, target_reason=event.reason), target, event.spares, now)
 
 
 def on_registered(state: State, event: WorkerRegistered) -> Decision:

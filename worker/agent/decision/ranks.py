@@ -181,7 +181,9 @@ def _supervise(state: State, now: float) -> Decision:
         return restart(state, now, f"node {state.node} left ({state.why})")
     wanted = [record.worker for record in state.records if record.wanted]
     if state.mode == "running" and wanted != [member.worker for member in state.announced]:
-        return restart(state, now, f"the number of ranks on node {state.node} changed to {len(wanted)}")
+        has_new_target = len(wanted) == state.target and len(wanted) != len(state.announced)
+        reason = state.target_reason if has_new_target else None
+        return restart(state, now, reason or f"the number of ranks on node {state.node} changed to {len(wanted)}")
     for record in state.records:
         is_running = record.phase == "alive" and record.rank >= 0
         if is_running and record.stall.suspended_seconds >= state.unresponsive_timeout:

@@ -148,6 +148,7 @@ class State:
     training: bool = False  # Whether the latest membership has the status `running`.
     quarantined_until: float = 0.0  # Monotonic time at which the node's quarantine ends; 0 if it is not quarantined.
     target: int = 0  # The latest worker count that was set for this node.
+    target_reason: str | None = None  # Why that count was set.
     why: str = ""  # The reason why the node is draining, or how the run ended.
     code: int = 0  # The agent's exit code so far.
     root: str = ""  # The first failure, for the agent's final message.

@@ -13,6 +13,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import InvalidValueError, PositiveInt, convert
 from reknit.launcher import output
 from reknit.launcher.job_reader import open_active_job
+from reknit.run import sizes
 from reknit.runtime.errors import UsageError
 from reknit.status import requests
 from reknit.status.status import GONE
@@ -35,7 +36,8 @@ def scale(
 ) -> None:
     """Change the number of workers of a running job.
 
-    Workers are started or gracefully removed until the job has the requested number.
+    Workers are started or gracefully removed until the job has the requested number. In restart mode, the number is
+    rounded to a usable world size.
     """
     asyncio.run(_scale(options.settings(job=job, nats=nats), _number(number)))
 
@@ -63,3 +65,6 @@ async def _scale(settings: Settings, number: int) -> None:
             )
         spares = found.spec.spares if found.spec else 0
         output.note(f"requested scaling job {reader.job} from {now} to {format_worker_counts(number, spares)}")
+        # A request makes the job try the failed sizes again.
+        if cause := sizes.reason_against(sizes.without_failures(found.size_limits), number):
+            output.note(f"the request is rounded to a usable size (down, if possible): {cause}")
