@@ -148,4 +148,5 @@ nav:
       - design/loss-spikes.md
       - design/report.md
       - design/security.md
+      - design/scale.md
       - design/simulation.md

@@ -50,6 +50,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "device": ("device.py",),
     "checkpoint": ("checkpoint.py", "--rounds", "1"),
     "lease": ("lease.py", "--shards", "2000", "--kills", "6"),
+    "scale": ("scale.py",),
 }
 WITHIN = 900.0
 """Timeout in seconds for each benchmark."""

@@ -1,0 +1,1 @@
+"""The topics of bench/scale.py. The module of each topic has a function `measure() -> list[Cost]`."""
