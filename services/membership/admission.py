@@ -205,12 +205,9 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     """
     if log_state.spec is None or (log_state.scaled is None and not log_state.hosts):
         return {}
-    capacities = _host_capacities(log_state)
     if log_state.scaled is None:
-        return {node: count for node, count in capacities.items() if count is not None}
-    # A node whose agent has died counts as present until a timeout, but it cannot run its share.
-    faulty = log_state.attempts.unhealthy | log_state.attempts.dead_agents
-    capacities = {node: limit for node, limit in capacities.items() if node not in faulty}
+        return {node: count for node, count in _host_capacities(log_state).items() if count is not None}
+    capacities = _healthy_capacities(log_state)
     if not capacities:
         return {}
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
@@ -223,7 +220,23 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
         limits = sizes.without_temporary(limits)
     if log_state.scaled_for and log_state.mode == "restart":
         return _whole_nodes(log_state, log_state.scaled, capacities, limits)
+    if log_state.mode == "restart":
+        # The remaining nodes do not take over the ranks of a lost node, because they may have no GPUs for them.
+        for name, limit in capacities.items():
+            if limit is None:
+                capacities[name] = max(log_state.nodes[name].nproc, log_state.scaled_per_node)
     return _distribute_usable(log_state.scaled + log_state.spec.spares, capacities, log_state.spec, limits)
+
+
+def largest_share(log_state: LogState, workers: int) -> int:
+    """Return the most workers that one node runs if ``workers`` are distributed over the present nodes."""
+    return max(distribute_workers(workers, _healthy_capacities(log_state)).values(), default=workers)
+
+
+def _healthy_capacities(log_state: LogState) -> dict[str, int | None]:
+    # A node whose agent has died counts as present until a timeout, but it cannot run its share.
+    faulty = log_state.attempts.unhealthy | log_state.attempts.dead_agents
+    return {node: limit for node, limit in _host_capacities(log_state).items() if node not in faulty}
 
 
 def _whole_nodes(

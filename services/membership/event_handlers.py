@@ -96,7 +96,9 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             return _submitted(log_state, event)
         case JobScaled():
             log_state = change(log_state, scale_seq=max(seq, log_state.scale_seq))
-            scaled = change(log_state, scaled=max(0, event.workers), scaled_for=event.alert)
+            workers = max(0, event.workers)
+            per_node = admission.largest_share(log_state, workers)
+            scaled = change(log_state, scaled=workers, scaled_for=event.alert, scaled_per_node=per_node)
             return remediation.mark_requested(scaled, event) if log_state.open else log_state
         case HostsListed() if log_state.open and event.run == log_state.run:
             return change(log_state, hosts=event.hosts, nodes=admission.match_hosts(log_state.nodes, event.hosts))

@@ -418,6 +418,7 @@ class LogState:
     """The incarnation of each worker that will leave once its replacement has joined."""
     remediated_at: float = 0.0  # Time of the latest remediation, on the broker's clock.
     scaled_for: str = ""  # The alert that caused the latest scale request; empty if a user made it.
+    scaled_per_node: int = 0  # The workers per node that the latest scale request needed when it was made.
     scale_seq: int = 0  # Stream sequence of the latest `job.scaled`, for compare-and-set.
     drain_seq: int = 0  # Stream sequence of the latest `job.drain`, for compare-and-set.
     stop: JobStopRequested | None = None

@@ -170,6 +170,14 @@ def test_scale_is_rounded_to_a_usable_size(requested: int, expected: int) -> Non
     assert sum(job.desk.events(TargetsSet)[-1].targets.values()) == expected
 
 
+def test_scaled_job_does_not_move_the_ranks_of_a_lost_node_to_the_remaining_nodes() -> None:
+    job = Job("abcd")
+    job.desk.publish(JobScaled(workers=8))
+    job.wait(0.5)
+    job.lose("d")
+    assert job.desk.events(TargetsSet)[-1].targets == {"a": 2, "b": 2, "c": 2}
+
+
 def test_scale_assigns_no_ranks_to_a_dead_node() -> None:
     job = Job("abcd")
     job.report(1, 2, 4, 8)

@@ -16,6 +16,7 @@ from torch.utils.data import Sampler
 from reknit.runtime.errors import StateError, UsageError
 from reknit.worker.state.api import State
 from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.loops.resizability import GlobalPosition
 
 from .collectives import broadcast_object, broadcast_optimizer_state, broadcast_parameters
 from .process_group import rank, size
@@ -144,7 +145,7 @@ def run(func: Callable[..., Any]) -> Callable[..., Any]:
     return elastic_function
 
 
-class ElasticSampler(Sampler[int]):
+class ElasticSampler(Sampler[int], GlobalPosition):
     """A sampler that divides the unprocessed samples of an epoch among the current ranks.
 
     Pass it to :class:`TorchState`, call :meth:`record_batch` after each step, and call :meth:`set_epoch` at the end of

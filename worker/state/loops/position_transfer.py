@@ -149,7 +149,9 @@ class PositionTransfer:
     def warn_about_items(self, items: Mapping[str, Any]) -> None:
         """After a resize, warn about declared streams that no open loop iterates over."""
         for name, item in items.items():
-            if isinstance(item, Iterable) and not isinstance(item, nn.Module) and resizability.is_stateful_stream(item):
+            if isinstance(item, nn.Module | resizability.GlobalPosition):
+                continue
+            if isinstance(item, Iterable) and resizability.is_stateful_stream(item):
                 self._group.report_once(
                     f"warning: {name} has loaded a position that one rank saved at another world size; unless that "
                     "position is valid at any size, samples may be repeated or omitted"

@@ -73,6 +73,10 @@ def is_enumeration(iterable: Any) -> bool:
     return isinstance(iterable, _COUNTERS + _CONTAINERS)
 
 
+class GlobalPosition:
+    """A base class for reknit's own iterables whose ``state_dict()`` is valid at any world size."""
+
+
 def is_stateful_stream(iterable: object) -> bool:
     """Return whether an iterable is a stream that saves its position.
 
