@@ -46,6 +46,9 @@ class Peers(Protocol):
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each worker's `value`, which must be of the type `kind`."""
 
+    def is_true_on_all(self, condition: bool) -> bool:
+        """Return whether a condition holds on all workers."""
+
     def rotate(self, size: int) -> None:
         """Send `size` bytes to the next worker while receiving as many from the previous one."""
 
@@ -188,15 +191,15 @@ class ServerExchange:
         self._publish(choice, frozenset(self._agreed))
         return failed_anywhere
 
-    def confirm(self, transfer: Transfer, workload: Workload) -> bool:
-        """Return whether a transfer has succeeded for all workers, and the latest agreement is still valid.
+    def confirm(self, failed: Collection[str], workload: Workload) -> bool:
+        """Return whether no server has `failed` for any worker, and the latest agreement is still valid.
 
         All workers call this together. If it returns True, they can omit `agree`, whose messages are much larger.
         """
         assert self._group is not None
-        changes = self._group[0].all_gather(bool(transfer.failed) or self.is_outdated, bool)
+        is_unchanged = self._group[0].is_true_on_all(not failed and not self.is_outdated)
         self._in_flight = False
-        return not any(changes) and workload == self._workload
+        return is_unchanged and workload == self._workload
 
     def split(self, shape: Shape) -> list[Chunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""

@@ -32,7 +32,7 @@ from .accumulation_wait import AccumulationWait
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .batch_watcher import BatchWatcher
-from .capture import capture
+from .capture import CapturedState, capture
 from .checkpoints.rank_checkpoints import Checkpoints
 from .checksums import checksums
 from .ddp.bucket_order import BucketOrders
@@ -57,6 +57,8 @@ from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents
 from .snapshots.parts import Copy, Part, StepDigests
 from .snapshots.replicated import ReplicatedSnapshots
+from .snapshots.sharing import Holders
+from .stale_gradients import describe_stale
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
 from .trainings import RankState, Trainings, copy_to_host, fits_in_memory, label_candidates
 from .unsaved_parameters import describe_unsaved
@@ -108,9 +110,12 @@ class Coordinator:
         self.milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
         attached = HistoryRequests(self.group, agent, attached, self._context, is_trainer=is_trainer).apply()
         self.milestones.reached = attached.reached_step
-        checkpoints = CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
-        self._intervals = schedule.Intervals(checkpoints=checkpoints)
+        self._intervals = schedule.Intervals(
+            checkpoints=CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
+        )
         self._snapshot_count = 0
+        self._holders: dict[int, Holders] = {}  # Those of the latest snapshot.
+        self._reports_stale_gradients = self.group.rank == 0 and attached.reached_step == 0  # Once for each run.
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(
@@ -275,7 +280,7 @@ class Coordinator:
                 self._resume_from_snapshot(saved, copies)
             case FromCheckpoint(saved, directory):
                 self._resume(saved)
-                self._check.start(saved, read_trace(self._context, directory, self.group.rank))
+                self._check.start(saved, {} if saved.resized else read_trace(self._context, directory, self.group))
                 self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
         return found.saved
 
@@ -505,7 +510,7 @@ class Coordinator:
         self.milestones.reached = max(self.milestones.reached, reached)
         repeated = format_count(self.milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
-        self._check.start(saved, {} if saved.resized else copies[self.group.rank].digests)
+        self._check.start(saved, {} if saved.resized else self._memory.read_digests(copies[self.group.rank]))
 
     def _resume(self, saved: SavedState) -> None:
         self._losses.restore(saved.losses)
@@ -738,7 +743,15 @@ class Coordinator:
         computed = checksums(captured.tensors)
         self.guard.read({key: computed[index] for key, index in captured.indices.items()})
         self.guard.judge(self._step)
+        self._report_stale_gradients(captured)
         return RankState(dataclasses.replace(captured, checksums=computed), position)
+
+    def _report_stale_gradients(self, captured: CapturedState) -> None:
+        if not self._reports_stale_gradients or self._is_accumulating:
+            return
+        if message := describe_stale(self.optimizer_steps.applied_gradients(self._items), captured):
+            self._reports_stale_gradients = False
+            self.group.report(message)
 
     def _snapshot(
         self,
@@ -777,7 +790,9 @@ class Coordinator:
             self.group.report(warning)
         description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
         description = self.guard.annotate(description)
-        contents = PartContents(dataclasses.replace(captured, description=description), position, header, self.group)
+        captured = dataclasses.replace(captured, description=description)
+        contents = PartContents(captured, position, header, self.group, self._holders)
+        self._holders = contents.holders
         # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
         check_process_groups(self._queue.device)
         restorable_sizes.report_snapshot(contents, self._items, self.group)

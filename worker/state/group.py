@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import itertools
 import math
 import os
+import struct
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,11 +22,14 @@ from reknit.runtime.torch_features import GROUP_TIMEOUT
 from reknit.worker.process.script_misuse import warn_once
 
 _EXACT_INTEGERS = 2**53  # The ranks all-reduce float64 values.
+_LENGTH = struct.Struct("<I")  # Precedes a message that is padded.
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
 
 
 class Group:
     """A separate gloo process group for reknit's own collectives, so that they never interleave with the script's.
+
+    Values are sent as msgpack, not pickle, and the argument ``kind`` is their type.
 
     Raises:
         UsageError: If there are several ranks and the script has not initialized a process group.
@@ -58,28 +63,29 @@ class Group:
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""
-        tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
-        if self.size > 1:
-            self._work = dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group, async_op=True)
-            self._work.wait()
-        return tensor.tolist()
+        return self._reduce(torch.tensor(values, dtype=torch.float64, device="cpu"), dist.ReduceOp.MAX).tolist()
 
     def total(self, value: int) -> int:
         """Return the sum of a 64-bit integer over all ranks."""
-        tensor = torch.tensor([value], dtype=torch.int64, device="cpu")
-        if self.size > 1:
-            self._work = dist.all_reduce(tensor, group=self._group, async_op=True)
-            self._work.wait()
-        return int(tensor)
+        return int(self._reduce(torch.tensor([value], dtype=torch.int64, device="cpu"), dist.ReduceOp.SUM))
+
+    def xor(self, values: Sequence[int]) -> list[int]:
+        """Return the elementwise exclusive or of signed 64-bit integers over all ranks."""
+        return self._reduce(torch.tensor(values, dtype=torch.int64, device="cpu"), dist.ReduceOp.BXOR).tolist()
 
     def broadcast(self, value: object, kind: Any, *, source: int) -> Any:
-        """Return the ``value`` of the rank ``source``, which must be of the type ``kind``."""
+        """Return the ``value`` of the rank ``source``."""
         if self.size == 1:
             return value
-        data, sizes = self._padded(value if self.rank == source else None)
-        self._work = dist.broadcast(data, source, group=self._group, async_op=True)
-        self._work.wait()
-        return msgpack_codec.decode(data[: sizes[source]].numpy().data, kind)
+        (message,) = self._padded([value if self.rank == source else None])
+        self._wait(dist.broadcast(message, source, group=self._group, async_op=True))
+        return msgpack_codec.decode(_unpadded(message), kind)
+
+    def first(self, value: object | None, kind: Any) -> Any:
+        """Return the ``value`` of the lowest rank on which it is not None, or None if there is no such rank."""
+        candidate = self.size if value is None else self.rank
+        source = -int(self.maximum([-candidate])[0])
+        return None if source == self.size else self.broadcast(value, kind, source=source)
 
     def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all ranks."""
@@ -99,30 +105,51 @@ class Group:
             self.maximum([0.0])
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
-        """Return each rank's ``value``, which must be of the type ``kind``. Values are sent as msgpack, not pickle."""
+        """Return each rank's ``value``. The cost for each rank grows with the world size, so it should not recur."""
         if self.size == 1:
             return [value]
-        ours, sizes = self._padded(value)
-        gathered = [torch.empty_like(ours) for _ in sizes]
-        self._work = dist.all_gather(gathered, ours, group=self._group, async_op=True)
-        self._work.wait()
-        return [msgpack_codec.decode(one[:size].numpy().data, kind) for one, size in zip(gathered, sizes, strict=True)]
+        # gloo's own all-gather would pad each message to the largest one.
+        ours = _as_tensor(msgpack_codec.encode(value))
+        sizes = torch.zeros(self.size, dtype=torch.int32, device="cpu")
+        sizes[self.rank] = len(ours)
+        bounds = [0, *itertools.accumulate(self._reduce(sizes, dist.ReduceOp.SUM).tolist())]
+        joined = torch.zeros(bounds[-1], dtype=torch.uint8, device="cpu")
+        joined[bounds[self.rank] : bounds[self.rank + 1]] = ours
+        data = self._reduce(joined, dist.ReduceOp.SUM).numpy().data
+        return [msgpack_codec.decode(data[start:end], kind) for start, end in itertools.pairwise(bounds)]
 
     def gather(self, value: object) -> list[bytes]:
         """Return each rank's ``value`` on rank 0, still encoded as msgpack, and an empty list on the other ranks."""
         if self.size == 1:
             return [msgpack_codec.encode(value)]
-        ours, sizes = self._padded(value)
-        gathered = [torch.empty_like(ours) for _ in sizes] if self.rank == 0 else []
-        self._work = dist.gather(ours, gathered or None, 0, group=self._group, async_op=True)
-        self._work.wait()
-        return [one[:size].numpy().tobytes() for one, size in zip(gathered, sizes, strict=False)]
+        (ours,) = self._padded([value])
+        gathered = [torch.empty_like(ours) for _ in range(self.size)] if self.rank == 0 else []
+        self._wait(dist.gather(ours, gathered or None, 0, group=self._group, async_op=True))
+        return [_unpadded(message) for message in gathered]
 
-    def _padded(self, value: object) -> tuple[torch.Tensor, list[int]]:
-        """Encode a value, and return it with the same length on all ranks, and the length of each rank's encoding."""
-        data = msgpack_codec.encode(value)
-        sizes = [int(size) for size in self.maximum([len(data) * (rank == self.rank) for rank in range(self.size)])]
-        return torch.frombuffer(bytearray(data.ljust(max(sizes))), dtype=torch.uint8), sizes
+    def scatter(self, values: Sequence[object], kind: Any) -> Any:
+        """Return this rank's element of the ``values`` of rank 0. The argument is ignored on the other ranks."""
+        if self.size == 1:
+            return values[0]
+        messages = self._padded(values if self.rank == 0 else [None])
+        ours = torch.empty_like(messages[0])
+        self._wait(dist.scatter(ours, messages if self.rank == 0 else None, 0, group=self._group, async_op=True))
+        return msgpack_codec.decode(_unpadded(ours), kind)
+
+    def _padded(self, values: Sequence[object]) -> list[torch.Tensor]:
+        """Encode values as messages that have the same length on all ranks. This is collective."""
+        encoded = [msgpack_codec.encode(value) for value in values]
+        longest = int(self.maximum([max(map(len, encoded))])[0])
+        return [_as_tensor(_LENGTH.pack(len(data)) + data.ljust(longest)) for data in encoded]
+
+    def _reduce(self, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
+        if self.size > 1:
+            self._wait(dist.all_reduce(tensor, operation, group=self._group, async_op=True))
+        return tensor
+
+    def _wait(self, work: Any) -> None:
+        self._work = work
+        work.wait()
 
     def rotate(self, size: int) -> None:
         """Send ``size`` bytes to the next rank while receiving as many from the previous one."""
@@ -141,6 +168,16 @@ class Group:
         """Print a message for the user on rank 0, unless this process has already printed it."""
         if self.rank == 0:
             warn_once(message, message)
+
+
+def _as_tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def _unpadded(message: torch.Tensor) -> bytes:
+    data = message.numpy().data
+    (length,) = _LENGTH.unpack_from(data)
+    return bytes(data[_LENGTH.size :][:length])
 
 
 def _rank_and_size() -> tuple[int, int]:

@@ -75,7 +75,7 @@ class HistoryRequests:
             UsageError: If the request of `reknit run` is refused. A running job continues unchanged instead.
         """
         ours = self._current_history() if self._group.rank == 0 else None
-        self._history = self._group.all_gather(ours, History | None)[0]
+        self._history = self._group.broadcast(ours, History, source=0)
         for request in self._history.pending:
             outcome = self._decide(request)
             self._publish(outcome)
@@ -125,9 +125,9 @@ class HistoryRequests:
             problem = f"{error}; {error.hint}" if error.hint else str(error)
         except OSError as error:
             problem = str(error)
-        if problem := next(filter(None, self._group.all_gather(problem, str | None)), None):
+        if problem := self._group.first(problem, str):
             raise _Refused(problem)
-        return None if kind is None else self._group.all_gather(result, kind | None)[0]
+        return None if kind is None else self._group.broadcast(result, kind | None, source=0)
 
     def _plan(self, request: HistoryRequest) -> RecordedChange:
         context = self._context

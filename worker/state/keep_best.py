@@ -37,9 +37,8 @@ class KeepBest:
 
     def take(self) -> dict[str, float]:
         """Return the value of the lowest rank that has one, by name, unless it is not finite. This is collective."""
-        values = self._group.all_gather(recorder.evaluation, float | None)
+        value = self._group.first(recorder.evaluation, float)
         recorder.evaluation, self._was_logged = None, True
-        value = next(value for value in values if value is not None)
         return {self.metric: value} if math.isfinite(value) else {}
 
     def discard(self) -> None:

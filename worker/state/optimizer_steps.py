@@ -24,12 +24,19 @@ _MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
 
 
 class _StepHook:
-    """An optimizer hook that only assigns a constant. ``torch.compile`` would add a guard for a value that it read."""
+    """An optimizer hook. In a compiled step it only assigns a constant, because a value that it read needs a guard."""
 
     was_called = False
+    gradient: _GradientVersion | None = None  # As the latest step that was not compiled has left it.
 
-    def __call__(self, *_: object) -> None:
+    def __init__(self) -> None:
+        # torch.compile may run the hook itself eagerly, and would still compile the functions that the hook calls.
+        self._read_gradient = torch.compiler.disable(_first_gradient)
+
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
         self.was_called = True
+        if not torch.compiler.is_compiling():
+            self.gradient = self._read_gradient(optimizer)
 
 
 class _GradientVersion(NamedTuple):
@@ -99,6 +106,17 @@ class OptimizerSteps:
             found = applied if is_unchanged or observed.update_step == step else pending
             found.update(map(id, _gradients(optimizer)))
         return not pending <= applied
+
+    def applied_gradients(self, items: Items) -> list[torch.Tensor]:
+        """Return the gradients that all of their optimizers have applied, and that have not changed since then."""
+        applied: dict[int, torch.Tensor] = {}
+        pending: dict[int, torch.Tensor] = {}
+        for optimizer, observed in self._optimizers(items):
+            # A backward pass may follow the optimizer step within one iteration, so only the hook can show this.
+            is_unchanged = observed.hook.gradient is not None and observed.hook.gradient == _first_gradient(optimizer)
+            found = applied if is_unchanged else pending
+            found.update((id(gradient), gradient) for gradient in _gradients(optimizer))
+        return [gradient for key, gradient in applied.items() if key not in pending]
 
     def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
         """Yield the declared optimizers, and start to observe those that the script has added or replaced."""

@@ -34,6 +34,7 @@ from .snapshots.contents import WrittenPart
 from .snapshots.parts import Part, assign_writers, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.staging import pieces_of
+from .verification.checkpoint_record import gather_traces
 
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)  # With `--preload off`, a node may have to import torch first.
 
@@ -88,7 +89,9 @@ def _save_latest_snapshot(
     if is_superseded(outdated, checkpoints.latest_position()) or group.maximum([has_result])[0]:
         return
     part, written = _read_first_intact(headers, memory, group, context.node)
-    attempt = group.all_gather(secrets.randbits(20), int)[0]
+    local = [copy for copy in complete_snapshots(memory.copies)[part.snapshot] if copy.node == context.node]
+    traces = gather_traces(group, {copy.part.rank: memory.read_digests(copy) for copy in local}, part.world_size)
+    attempt = group.broadcast(secrets.randbits(20), int, source=0)
     evaluation = None if part.evaluation is None else {metric_of(context.keep_best): part.evaluation}
     checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
     if not checkpoints.is_written_within(None):
@@ -102,8 +105,7 @@ def _save_latest_snapshot(
         raise CheckpointError(f"the checkpoint of step {part.step} was not written")
     reached = max(copy.last_step for copy in memory.copies if copy.part.snapshot >= part.snapshot)
     group.report(f"saved the snapshot of step {part.step} as a checkpoint; training had reached step {reached}")
-    traces = [copy.digests for copy in complete_snapshots(memory.copies)[part.snapshot]]
-    if group.rank == 0 and any(traces):
+    if any(traces):
         wait([checkpoints.create_record().copy_from(traces)], LISTING_TIMEOUT)
     group.barrier()
 
@@ -122,7 +124,7 @@ def _read_first_intact(
                 written = list(threads.map(functools.partial(_read_intact, source), ours))
         except CheckpointError as error:
             problem = str(error)
-        if not (problem := next(filter(None, group.all_gather(problem, str | None)), None)):
+        if not (problem := group.first(problem, str)):
             return part, written
         group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
     raise CheckpointError("all snapshots are damaged")

@@ -145,12 +145,12 @@ class StateSearch:
 
     def _from_memory(self, copies: list[Copy], read: _Read) -> FromSnapshot | None:
         """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy of what it needs."""
-        part, saved, problem = copies[0].part, None, ""
+        part, saved, problem = copies[0].part, None, None
         try:
             saved = read(self._memory.source(part.snapshot))
         except CheckpointError as error:
             problem = str(error)
-        if problem := next(filter(None, self._group.all_gather(problem, str)), ""):
+        if problem := self._group.first(problem, str):
             self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
             if saved is not None:
                 saved.close()

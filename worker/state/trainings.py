@@ -101,8 +101,7 @@ class Trainings:
             return None
         if self._group.is_true_on_all(held is not None):
             return held
-        errors = self._group.all_gather(self._copy_error, str | None)
-        cause = next(filter(None, errors), "it has ended with an exception")
+        cause = self._group.first(self._copy_error, str) or "it has ended with an exception"
         self._group.report(
             f"warning: the final state of training {self.number} was not saved, so the following trainings cannot "
             f"resume after a failure: {cause}"
@@ -142,7 +141,7 @@ class Trainings:
                 saved = read(CheckpointSource(path))
             except CheckpointError as error:
                 problem = str(error)
-        if problem := next(filter(None, self._group.all_gather(problem, str | None)), None):
+        if problem := self._group.first(problem, str):
             if saved is not None:
                 saved.close()
             raise CheckpointError(

@@ -28,7 +28,7 @@ def read(address: str, timeout: float) -> bytes:
     context = RunContext(
         endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", unresponsive_timeout=timeout
     )
-    copy = Copy(part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1, digests={})
+    copy = Copy(part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1)
     with contextlib.closing(memory_source.MemorySource([copy], {}, context)) as source:
         return bytes(source.read(0, 0, 4, 0))
 

@@ -136,7 +136,7 @@ def test_periodic_checkpoint_gives_way_when_only_one_fits(
 def test_parts_of_a_lost_node_are_written_from_their_replicas() -> None:
     held = {"a": (0, 1, 4, 5), "c": (2, 3, 4, 5)}
     copies = [
-        Copy(part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1, digests={})
+        Copy(part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1)
         for node, ranks in held.items()
         for rank in ranks
     ]

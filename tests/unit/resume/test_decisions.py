@@ -61,7 +61,7 @@ def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> l
         Part(step=step, rank=rank, world_size=2, snapshot=(1, number), previous=(1, number - 1), **fields)
         for rank in ranks
     ]
-    return [Copy(part=part, name="", node="", address="", last_step=step, digests=digests or {}) for part in parts]
+    return [Copy(part=part, name="", node="", address="", last_step=step, has_digests=bool(digests)) for part in parts]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from reknit.worker.state.checkpoints.chunk_plan import ChunkPlan
 from reknit.worker.state.description import StoredTensor
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.sharing import make_buckets, place
+from reknit.worker.state.snapshots.sharing import find_holders, make_buckets, place
 from reknit.worker.state.snapshots.staging import pieces_of
 
 
@@ -23,7 +23,10 @@ def describe(path: str, size: int, checksum: int) -> StoredTensor:
 def divide(ranks: Sequence[Sequence[StoredTensor]]) -> tuple[list[list[StoredTensor]], list[Part]]:
     buckets = [make_buckets(tensors) for tensors in ranks]
     keys = [[bucket.key for bucket in own] for own in buckets]
-    placed = [place(tensors, buckets[rank], keys, rank) for rank, tensors in enumerate(ranks)]
+    placed = [
+        place(tensors, buckets[rank], find_holders(buckets[rank], keys, rank), rank)
+        for rank, tensors in enumerate(ranks)
+    ]
     parts = [
         Part(step=1, rank=rank, world_size=len(ranks), slices=tuple(slices), size=sum(one.size for one in slices))
         for rank, (_, slices) in enumerate(placed)

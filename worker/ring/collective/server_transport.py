@@ -51,6 +51,9 @@ class _RingPeers:
         except WireError as error:
             raise LinkBroken("previous", str(error)) from error
 
+    def is_true_on_all(self, condition: bool) -> bool:
+        return all(self.all_gather(condition, bool))
+
     def rotate(self, size: int) -> None:
         assert self.previous is not None
         assert self.following is not None
@@ -135,7 +138,7 @@ class ServerTransport:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
-            if exchange.confirm(transfer, workload):
+            if exchange.confirm(transfer.failed, workload):
                 return True
             failed = exchange.agree(slots, workload, failed | transfer.failed)
             missing = transfer.chunks_of(failed)

@@ -89,7 +89,9 @@ class RankServers:
             for _, transfer in transfers:
                 for chunk in transfer.chunks:
                     transfer.wait(chunk, _CHUNK_TIMEOUT)
-            failed = self.agree(failed.union(*(transfer.failed for _, transfer in transfers)))
+            failed = failed.union(*(transfer.failed for _, transfer in transfers))
+            if not self._exchange.confirm(failed, self._workload):
+                failed = self.agree(failed)
             for one, transfer in transfers:
                 one.missing, one.transfer = transfer.chunks_of(failed), None
                 if one.missing and self._exchange.shares:

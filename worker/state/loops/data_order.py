@@ -178,11 +178,10 @@ class DataOrder:
         coordinator = self._context.coordinator
         group = coordinator.group
         change = None if may_depend_on_world_size else _changed_length(saved["lengths"], self._lengths)
-        first_rank = -group.maximum([-group.size if change is None else -group.rank])[0]
-        if first_rank == group.size:
+        if (change := group.first(change, tuple[int, int])) is None:
             return
-        before, now = group.maximum(change if change is not None and group.rank == first_rank else (0, 0))
-        problem = f"the dataset has {now:.0f} samples, but it had {before:.0f} when step {step} was saved"
+        before, now = change
+        problem = f"the dataset has {now} samples, but it had {before} when step {step} was saved"
         consequence = "the rest of this epoch may repeat some samples and omit others"
         if not coordinator.allows_dataset_change:
             raise StateError(

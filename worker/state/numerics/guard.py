@@ -171,16 +171,14 @@ class NumericalGuard:
                 self._replicas.record_baseline(self._items)
 
     def _judge_finite(self, step: int) -> None:
-        group = self._group
         # A rank whose collective has failed raises here, so that no rank reports the resulting values.
         self._confirm_reads()
-        first_rank = int(-group.maximum([-(group.size if self._suspect is None else group.rank)])[0])
-        self._is_finite = first_rank == group.size
+        tensor = self._group.first(self._suspect, str)
+        self._is_finite = tensor is None
         if self._tracer is not None:
             self._tracer.step_completed(step, is_state_good=self._is_finite)
         if self._is_finite:
             return
-        tensor = group.broadcast(self._suspect, str, source=first_rank)
         self._report(self._with_origin(NumericalFault("non-finite", step, self.good_step, tensor)))
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:

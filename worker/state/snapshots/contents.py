@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 import torch
@@ -43,6 +43,29 @@ class WrittenPart:
         return self.description.is_finite
 
 
+def agree_on_holders(
+    buckets: Sequence[sharing.Bucket], previous: Mapping[int, sharing.Holders], group: Group, *, number: int
+) -> dict[int, sharing.Holders]:
+    """Return the ranks that share each of this rank's buckets, by bucket ID. This is collective.
+
+    Args:
+        buckets: This rank's buckets.
+        previous: The result for the previous snapshot. It is checked before it is used.
+        group: The ranks.
+        number: The number of the snapshot, with which the ranks take turns to provide the sample for that check.
+    """
+    all_ranks = sharing.Holders.of(range(group.size), group.rank)
+    holders = {bucket.id: previous.get(bucket.id, all_ranks) for bucket in buckets}
+    segments = {bucket.key: holders[bucket.id].segment for bucket in buckets}
+    sample = group.broadcast(segments, dict[int, int], source=number % group.size)
+    failures = group.xor(sharing.check_terms(buckets, holders, sample, group.rank))
+    if any(failures):
+        changed = [bucket for bucket in buckets if failures[bucket.check]]
+        keys = group.all_gather([bucket.key for bucket in changed], list[int])
+        holders |= sharing.find_holders(changed, keys, group.rank)
+    return holders
+
+
 class PartContents:
     """The share of a snapshot that this rank stores. The constructor computes the checksums, and is collective.
 
@@ -51,9 +74,17 @@ class PartContents:
         position: The serialized position of the rank's loops.
         header: The header of the part, without the fields that locate its contents.
         group: The ranks.
+        previous_holders: The attribute ``holders`` of the previous snapshot, which saves most of the communication.
     """
 
-    def __init__(self, captured: CapturedState, position: bytes, header: Part, group: Group) -> None:
+    def __init__(
+        self,
+        captured: CapturedState,
+        position: bytes,
+        header: Part,
+        group: Group,
+        previous_holders: Mapping[int, sharing.Holders] | None = None,
+    ) -> None:
         self._tensors, description = captured.tensors, captured.description
         stored = [
             msgspec.structs.replace(entry, checksum=checksum, device_checksum=uses_device_checksum(tensor))
@@ -62,8 +93,8 @@ class PartContents:
             )
         ]
         buckets = sharing.make_buckets(stored)
-        keys = group.all_gather([bucket.key for bucket in buckets], list[int])
-        stored, slices = sharing.place(stored, buckets, keys, group.rank)
+        self.holders = agree_on_holders(buckets, previous_holders or {}, group, number=header.snapshot[1])
+        stored, slices = sharing.place(stored, buckets, self.holders, group.rank)
         trained = [stored[index] for index in (*description.parameters, *captured.optimizer_tensors)]
         replicated = repr([entry.checksum for entry in trained if not entry.sharded_like])
         self._description = msgspec.structs.replace(

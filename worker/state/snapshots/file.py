@@ -23,13 +23,15 @@ from reknit.runtime.large_buffers import Buffer
 
 from . import header
 from .parts import Part, StepDigests
+from .placement import headroom
 
-_JOURNAL = header.SIZE
-DATA = _JOURNAL + 64 * 1024
+JOURNAL = header.SIZE
+"""The offset in bytes at which the journal starts in a snapshot file."""
+DATA = JOURNAL + 64 * 1024
 """The offset in bytes at which the data starts in a snapshot file."""
 _COUNTS = struct.Struct("<QQ")  # The last completed step, and the number of records.
 _RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
-_RECORDS = _JOURNAL + _COUNTS.size
+_RECORDS = JOURNAL + _COUNTS.size
 _MAX_RECORDS = (DATA - _RECORDS) // _RECORD.size
 _PORTABLE = 1  # cudaHostRegisterPortable
 _log = log.get("state")
@@ -58,7 +60,7 @@ class SnapshotFile:
             pin_for: The result of :func:`pinning_device`. Copies into page-locked memory are asynchronous and faster.
         """
         if len(self._data) < size:
-            capacity = size + size // 64 + mmap.PAGESIZE  # The metadata of a state can grow.
+            capacity = size + headroom(size)
             self._data = np.empty(0, np.uint8)  # Unpin the previous mapping first.
             self._map = self._grow(DATA + capacity)
             self._data = np.frombuffer(self._map, np.uint8, capacity, DATA)
@@ -77,7 +79,7 @@ class SnapshotFile:
     def seal(self, part: Part) -> None:
         """Write the header, which marks the data as complete."""
         self._records = 0
-        _COUNTS.pack_into(self._map, _JOURNAL, part.step, 0)
+        _COUNTS.pack_into(self._map, JOURNAL, part.step, 0)
         header.write(self.descriptor, part)
 
     def release(self) -> None:
@@ -90,11 +92,11 @@ class SnapshotFile:
         if digests is not None and self._records < _MAX_RECORDS:
             _RECORD.pack_into(self._map, _RECORDS + self._records * _RECORD.size, step, *digests)
             self._records += 1
-        _COUNTS.pack_into(self._map, _JOURNAL, step, self._records)
+        _COUNTS.pack_into(self._map, JOURNAL, step, self._records)
 
     def discard_digests(self) -> None:
         """Remove the digests from the journal."""
-        last_step, _ = _COUNTS.unpack_from(self._map, _JOURNAL)
+        last_step, _ = _COUNTS.unpack_from(self._map, JOURNAL)
         self._records = 0
         self.record(last_step, None)
 
@@ -109,7 +111,11 @@ class SnapshotFile:
 
 def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
     """Return the last step in the journal of a complete snapshot file, and the digests by step."""
-    journal = os.pread(descriptor, DATA - _JOURNAL, _JOURNAL)
+    return parse_journal(os.pread(descriptor, DATA - JOURNAL, JOURNAL))
+
+
+def parse_journal(journal: bytes) -> tuple[int, dict[int, StepDigests]]:
+    """Return the last step and the digests by step, given the bytes of a file from `JOURNAL` to `DATA`."""
     last_step, count = _COUNTS.unpack_from(journal)
     records = _RECORD.iter_unpack(journal[_COUNTS.size :][: min(count, _MAX_RECORDS) * _RECORD.size])
     return last_step, {step: StepDigests(*values) for step, *values in records}

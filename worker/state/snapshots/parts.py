@@ -99,7 +99,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     address: str  # Where the node's agent serves it.
     last_step: int  # The last step that the rank completed while this was its latest snapshot.
-    digests: dict[int, StepDigests]  # By step.
+    has_digests: bool = False  # Whether its journal has any. They are too large to send to all ranks.
 
 
 def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
@@ -160,5 +160,5 @@ def choose(
         return part.snapshot
     brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
     cheap = brief or part.step - previous.step == 1
-    verifiable = any(copy.digests for copy in latest)
+    verifiable = any(copy.has_digests for copy in latest)
     return previous.snapshot if part.loop_ended or (cheap and not verifiable and not is_rollback) else part.snapshot

@@ -2,12 +2,33 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
 import dataclasses
+import heapq
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 COPIES = 3
 """Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is being written."""
+
+
+def headroom(size: int) -> int:
+    """Return the bytes that a snapshot file reserves beyond the size of its part, because the metadata can grow."""
+    return size // 64 + 4096
+
+
+class Demand(NamedTuple):
+    """One rank's input to the placement. Sizes are in bytes."""
+
+    size: int  # Its part of one snapshot.
+    leaving: bool
+    budget: int  # That of its node.
+
+    def is_close_to(self, other: Demand) -> bool:
+        """Return whether a placement for this demand also serves the other one."""
+        has_similar_size = abs(other.size - self.size) <= headroom(self.size)
+        return has_similar_size and (other.leaving, other.budget) == (self.leaving, self.budget)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,26 +82,43 @@ def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
     """Move each replica that shares the first ``depth`` labels with its node to the least loaded node that does not."""
     holders = {node: holder for node, holder in opposite.items() if node.location[:depth] != holder.location[:depth]}
     load = collections.Counter(holder.name for holder in holders.values())
-    for node in opposite:
-        if node not in holders:
-            outside = (other for other in opposite if other.location[:depth] != node.location[:depth])
-            holders[node] = min(outside, key=lambda other: load[other.name])
-            load[holders[node].name] += 1
+    remaining = [node for node in opposite if node not in holders]
+    # Only a location with more than half of the nodes is opposite to itself, so there is at most one.
+    crowded = {node.location[:depth] for node in remaining}
+    outside = [
+        (load[one.name], order, one) for order, one in enumerate(opposite) if one.location[:depth] not in crowded
+    ]
+    heapq.heapify(outside)
+    for node in remaining:
+        count, order, holder = outside[0]
+        holders[node] = holder
+        heapq.heapreplace(outside, (count + 1, order, holder))
     return holders
 
 
 def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Placement:
     """Redirect the replicas for nodes that leave. The ranks stop after this snapshot, so each needs only one copy."""
     names = {node.name: holder.name for node, holder in holders.items() if not holder.leaving}
+
+    def load(node: Node) -> tuple[int, str]:
+        return needed[node.name], node.name
+
+    staying: dict[tuple[str, ...], list[Node]] = collections.defaultdict(list)  # By location, least loaded first.
+    for node in sorted(holders, key=load):
+        if not node.leaving:
+            staying[node.location].append(node)
     # A node that leaves comes first, because its replica is the only copy that remains.
     for node in sorted((node for node in holders if node.name not in names), key=lambda node: not node.leaving):
-        choices = [
-            (other.location == node.location, needed[other.name], other.name)
-            for other in holders
-            if other != node and not other.leaving and needed[other.name] + node.size <= other.budget
-        ]
+        choices = []
+        for location, others in staying.items():
+            for index, other in enumerate(others):
+                if other is not node and needed[other.name] + node.size <= other.budget:
+                    choices.append((location == node.location, load(other), location, index))
+                    break
         if choices:
-            *_, holder = min(choices)
-            names[node.name] = holder
-            needed[holder] += node.size
+            *_, location, index = min(choices)
+            holder = staying[location].pop(index)
+            names[node.name] = holder.name
+            needed[holder.name] += node.size
+            bisect.insort(staying[location], holder, key=load)
     return Placement(names, needed)

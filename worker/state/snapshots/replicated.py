@@ -14,22 +14,22 @@ import msgspec
 
 from reknit.config.child_process_env import RunContext
 from reknit.config.labels import LEVELS
-from reknit.runtime import memfd
+from reknit.runtime import memfd, msgpack_codec
 from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
 from reknit.worker.state.group import Group, report
 
 from . import header, transfer
 from .contents import PartContents, Stored, WrittenPart
-from .file import SnapshotFile, read_journal
+from .file import DATA, JOURNAL, SnapshotFile, parse_journal, read_journal
 from .memory_source import MemorySource
 from .parts import Copy, SnapshotId, StepDigests
-from .placement import COPIES, Node, place_replicas
+from .placement import COPIES, Demand, Node, place_replicas
 from .spares import copies_on_spares
 from .store import FilePair, describe_shortage, memory_budget
 
 
-class _Inventory(msgspec.Struct, frozen=True):
+class _Inventory(msgspec.Struct, frozen=True, array_like=True):
     """A node's name, address and in-memory snapshot copies, which the ranks exchange after a restart."""
 
     node: str
@@ -66,7 +66,7 @@ class ReplicatedSnapshots:
                             node=context.node,
                             address=attached.address,
                             last_step=last_step,
-                            digests=digests,
+                            has_digests=bool(digests),
                         )
                     )
         # All ranks of a node find the same files, so one of them reports them.
@@ -76,7 +76,11 @@ class ReplicatedSnapshots:
         if is_first:
             reported += found
         ours = _Inventory(context.node, attached.address, reported, location)
-        self._inventories: list[_Inventory] = group.all_gather(ours, _Inventory)
+        # The headers of a node's copies are nearly equal, so they compress well.
+        gathered = group.all_gather(msgpack_codec.deflate(msgpack_codec.encode(ours)), bytes)
+        self._inventories: list[_Inventory] = [
+            msgpack_codec.decode(msgpack_codec.inflate(data), _Inventory) for data in gathered
+        ]
         unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
         self.copies = [copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)]
         """The snapshot copies from before the restart that the current nodes and the spares hold in memory."""
@@ -87,6 +91,7 @@ class ReplicatedSnapshots:
         self._stored: dict[int, Stored] = {}  # The contents of each file, by number.
         self._latest_file: SnapshotFile | None = None
         self._budget: int | None = None
+        self._demand: Demand | None = None  # The one for which `_peer` was chosen.
         self._peer: _Inventory | None = None
         self._background = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
@@ -120,6 +125,24 @@ class ReplicatedSnapshots:
         ]
         return MemorySource(copies, self._inherited, self._context)
 
+    def read_digests(self, copy: Copy) -> dict[int, StepDigests]:
+        """Return the digests in the journal of one of the :attr:`copies` by step, or none if they are unavailable."""
+        if not copy.has_digests:
+            return {}
+        if copy.node == self._context.node and copy.name in self._inherited:
+            return read_journal(self._inherited[copy.name])[1]
+        journal = bytearray(DATA - JOURNAL)
+        try:
+            with transfer.connect(self._context, copy.node, copy.address) as connection:
+                transfer.get(connection, copy.name, JOURNAL, memoryview(journal))
+        except (OSError, ReknitError) as error:
+            report(
+                f"warning: failed to read the digests of rank {copy.part.rank} from node {copy.node}, so the steps "
+                f"that this rank repeats are not compared: {error}"
+            )
+            return {}
+        return parse_journal(bytes(journal))[1]
+
     def prepare(self, size: int, *, leaving: bool) -> bool:
         """Wait until all ranks may overwrite their older file, and return whether every node has enough memory.
 
@@ -128,8 +151,11 @@ class ReplicatedSnapshots:
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
         """
         self.wait_for_replication()
-        gathered = self._group.all_gather((size, leaving, self._memory_budget()), tuple[int, bool, int])
-        nodes = self._nodes(gathered)
+        demand = Demand(size, leaving, self._memory_budget())
+        if self._group.is_true_on_all(self._demand is not None and self._demand.is_close_to(demand)):
+            return True
+        self._demand = None
+        nodes = self._nodes(self._group.all_gather(demand, Demand))
         # During a storage outage, the best checkpoint waits in memory behind the one that is being written.
         placement = place_replicas(nodes, own_copies=COPIES + bool(self._context.keep_best))
         holder = placement.holders.get(self._context.node)
@@ -142,6 +168,7 @@ class ReplicatedSnapshots:
                 self._release_older_file()
                 self._report_replication(None)
                 return False
+        self._demand = demand
         return True
 
     def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
@@ -228,7 +255,7 @@ class ReplicatedSnapshots:
         if self._pair.files.pop(number, None) is not None:
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))
 
-    def _nodes(self, gathered: Sequence[tuple[int, bool, int]]) -> list[Node]:
+    def _nodes(self, gathered: Sequence[Demand]) -> list[Node]:
         """Combine each rank's part size, leaving flag and memory budget by node."""
         by_node = collections.defaultdict(list)
         for one, values in zip(self._inventories, gathered, strict=True):

@@ -3,6 +3,9 @@
 To keep the exchange small with thousands of tensors and hundreds of ranks, the ranks compare *buckets* of tensors. A
 bucket's key covers the checksums of all its tensors, so a tensor that differs between ranks is stored by each of them,
 together with the rest of its bucket.
+
+The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous snapshot with one
+all-reduce of a fixed size, and exchange only the keys of the buckets that fail this check.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ import collections
 import dataclasses
 import itertools
 import mmap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 import xxhash
@@ -22,6 +26,7 @@ from reknit.worker.state.description import StoredTensor
 from .parts import Slice
 
 _BUCKETS_PER_KIND = 32
+_CHECKS = 256  # If several buckets share a check and one of them fails it, the keys of all of them are exchanged.
 _SMALL_BYTES = 16 * 1024  # Small tensors, such as batch norm statistics, often differ. They get their own buckets.
 
 
@@ -29,8 +34,29 @@ _SMALL_BYTES = 16 * 1024  # Small tensors, such as batch norm statistics, often 
 class Bucket:
     """Some tensors of one item."""
 
+    id: int  # Independent of the contents. Buckets with equal keys have equal IDs.
     key: int  # Equal on all ranks on which these tensors are identical.
     indices: list[int]
+
+    @property
+    def check(self) -> int:
+        """The position of this bucket in the result of :func:`check_terms`."""
+        return self.id % _CHECKS
+
+
+class Holders(NamedTuple):
+    """The set of ranks on which a bucket is identical, as one of those ranks sees it."""
+
+    segment: int  # Identifies the set.
+    size: int
+    position: int  # That of this rank in the set.
+    next_rank: int  # The first rank follows the last one.
+
+    @classmethod
+    def of(cls, ranks: Sequence[int], rank: int) -> Holders:
+        """Describe ascending ``ranks`` that include ``rank``."""
+        position = ranks.index(rank)
+        return cls(_digest(*ranks), len(ranks), position, ranks[(position + 1) % len(ranks)])
 
 
 def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
@@ -43,14 +69,46 @@ def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
         length = -(-len(indices) // _BUCKETS_PER_KIND)
         for first in range(0, len(indices), length):
             members = [tensors[index] for index in indices[first : first + length]]
-            content = kind, first, [(one.path, one.global_offset, one.size, one.checksum) for one in members]
-            key = xxhash.xxh3_64_intdigest(ascii(content).encode())
-            buckets.append(Bucket(key, indices[first : first + length]))
+            key = _digest(kind, first, [(one.path, one.global_offset, one.size, one.checksum) for one in members])
+            buckets.append(Bucket(_digest(kind, first), key, indices[first : first + length]))
     return buckets
 
 
+def find_holders(buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int) -> dict[int, Holders]:
+    """Return the holders of a rank's buckets by bucket ID, given the keys of every rank."""
+    ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
+    for other, theirs in enumerate(keys):
+        for key in ranks.keys() & theirs:
+            ranks[key].append(other)
+    return {bucket.id: Holders.of(ranks[bucket.key], rank) for bucket in buckets}
+
+
+def check_terms(
+    buckets: Sequence[Bucket], assumed: Mapping[int, Holders], sample: Mapping[int, int], rank: int
+) -> list[int]:
+    """Return a rank's terms of an exclusive or over all ranks, which is zero where the assumed holders are valid.
+
+    Each holder contributes one digest for itself and one for the next holder. All digests cancel only if the holders
+    agree on the key and on their set.
+
+    Args:
+        buckets: The rank's buckets.
+        assumed: Their assumed holders, by bucket ID.
+        sample: The assumed segment of each key on one rank. It reveals buckets that have become identical.
+        rank: The rank.
+    """
+    terms = [0] * _CHECKS
+    for bucket in buckets:
+        holders = assumed[bucket.id]
+        term = _digest(bucket.key, holders.segment, rank) ^ _digest(bucket.key, holders.segment, holders.next_rank)
+        if sample.get(bucket.key, holders.segment) != holders.segment:
+            term = _digest(bucket.key, rank)  # No other term cancels this one.
+        terms[bucket.check] ^= term >> 1  # The all-reduce has signed integers.
+    return terms
+
+
 def place(
-    tensors: Sequence[StoredTensor], buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int
+    tensors: Sequence[StoredTensor], buckets: Sequence[Bucket], holders: Mapping[int, Holders], rank: int
 ) -> tuple[list[StoredTensor], list[Slice]]:
     """Give each tensor of a rank a location in a segment, and return the tensors and the slices that the rank stores.
 
@@ -59,26 +117,27 @@ def place(
     Args:
         tensors: The rank's tensors.
         buckets: The result of :func:`make_buckets` for them.
-        keys: The keys of the buckets of every rank.
+        holders: The holders of each bucket, by its ID.
         rank: The rank.
     """
-    holders: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
-    for other, theirs in enumerate(keys):
-        for key in holders.keys() & theirs:
-            holders[key].append(other)
-    segments: dict[tuple[int, ...], list[Bucket]] = collections.defaultdict(list)
+    segments: dict[Holders, list[Bucket]] = collections.defaultdict(list)
     for bucket in buckets:
-        segments[tuple(holders[bucket.key])].append(bucket)
-    segments[rank,] = segments.pop((rank,), [])
+        segments[holders[bucket.id]].append(bucket)
+    private = Holders.of([rank], rank)
+    segments[private] = segments.pop(private, [])
     placed, slices, part_size = list(tensors), [], 0
     for ranks, members in segments.items():
-        segment, size = xxhash.xxh3_64_intdigest(repr(ranks).encode()), 0
+        size = 0
         for index in itertools.chain.from_iterable(bucket.indices for bucket in members):
-            placed[index] = msgspec.structs.replace(tensors[index], segment=segment, offset=size)
+            placed[index] = msgspec.structs.replace(tensors[index], segment=ranks.segment, offset=size)
             size += aligned(tensors[index].size)
-        share = -(-size // (len(ranks) * mmap.PAGESIZE)) * mmap.PAGESIZE
-        start = share * ranks.index(rank)
-        if start < size or len(ranks) == 1:
-            slices.append(Slice(segment, start, min(share, size - start), part_size))
+        share = -(-size // (ranks.size * mmap.PAGESIZE)) * mmap.PAGESIZE
+        start = share * ranks.position
+        if start < size or ranks == private:
+            slices.append(Slice(ranks.segment, start, min(share, size - start), part_size))
             part_size += slices[-1].size
     return placed, slices
+
+
+def _digest(*values: object) -> int:
+    return xxhash.xxh3_64_intdigest(ascii(values).encode())

@@ -34,6 +34,6 @@ def _copies_on(context: RunContext, node: str, address: str, deadline: float) ->
             time.sleep(_RETRY_PAUSE)
         else:
             return [
-                Copy(part=part, name=name, node=node, address=address, last_step=part.step, digests={})
+                Copy(part=part, name=name, node=node, address=address, last_step=part.step)
                 for name, part in parts.items()
             ]

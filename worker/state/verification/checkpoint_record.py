@@ -6,7 +6,7 @@ A record only serves the comparison, so no failure of the storage affects traini
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 
@@ -24,6 +24,8 @@ from .verdict import Trace
 
 MAX_STEPS = 8
 """The number of steps in a complete record. A difference in the weights persists, so a few steps suffice."""
+_Record = dict[int, list[bytes]]
+"""For each step, the encoded `StepDigests` of each rank, or an encoded None if the rank has not recorded it."""
 _log = log.get("state")
 
 
@@ -40,36 +42,34 @@ class CheckpointRecord:
         self._group = group
         self._path = path
         self._wait_for_commit = wait_for_commit
-        self._trace: dict[int, StepDigests] = {}
-        self._latest: Sequence[bytes] = ()
-        self._written: Sequence[bytes] = ()
+        self._latest: _Record = {}  # It is replaced and never modified. Only rank 0 has the digests.
+        self._written: _Record = {}
         self._write_lock = threading.Lock()
 
     @property
     def is_complete(self) -> bool:
         """Whether the record needs no further step. The value is the same on all ranks."""
-        return len(self._trace) >= MAX_STEPS
+        return len(self._latest) >= MAX_STEPS
 
     def add(self, step: int, digests: StepDigests) -> None:
         """Add a step that all ranks have completed. This is collective."""
-        self._trace[step] = digests
-        self._latest = self._group.gather(self._trace)
+        self._latest = self._latest | {step: self._group.gather(digests)}
         if self._group.rank == 0:
             in_background(self._write)
 
     def discard_after(self, step: int) -> None:
-        """Remove the later steps, whose results are suspect, and wait briefly for the storage. This is collective."""
-        if max(self._trace, default=step) <= step:
+        """Remove the later steps, whose results are suspect, and wait briefly for the storage."""
+        if max(self._latest, default=step) <= step:
             return
-        self._trace = {recorded: digests for recorded, digests in self._trace.items() if recorded <= step}
-        self._latest = self._group.gather(self._trace)
+        self._latest = {recorded: digests for recorded, digests in self._latest.items() if recorded <= step}
         if self._group.rank == 0:
             with suppress(OSError, ReknitError):
                 call_within(self._write, self._path)
 
     def copy_from(self, traces: Sequence[Trace]) -> Future[None]:
-        """Start to write the first steps that each rank has recorded after the checkpoint's snapshot."""
-        self._latest = [msgpack_codec.encode(dict(sorted(trace.items())[:MAX_STEPS])) for trace in traces]
+        """Start to write the result of :func:`gather_traces`."""
+        steps = sorted({step for trace in traces for step in trace})
+        self._latest = {step: [msgpack_codec.encode(trace.get(step)) for trace in traces] for step in steps}
         return in_background(self._write)
 
     def _write(self) -> None:
@@ -86,13 +86,32 @@ class CheckpointRecord:
             self._written = latest
 
 
-def read_trace(context: RunContext, directory: str, rank: int) -> Trace:
-    """Return the steps that a rank has recorded after a checkpoint. The result is empty if they are unavailable."""
+def gather_traces(group: Group, ours: Mapping[int, Trace], world_size: int) -> list[Trace]:
+    """Collect the first steps of each rank's trace from the savers. They are empty except on the first saver."""
+    traces: dict[int, Trace] = {}
+    for data in group.gather({rank: dict(sorted(trace.items())[:MAX_STEPS]) for rank, trace in ours.items()}):
+        traces.update(msgpack_codec.decode(data, dict[int, dict[int, StepDigests]]))
+    return [traces.get(rank, {}) for rank in range(world_size)]
+
+
+def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
+    """Return the steps that this rank has recorded after a checkpoint, if they are available. This is collective."""
+    traces = _read_traces(context, directory, group.size) if group.rank == 0 else []
+    trace: Trace = group.scatter(traces, dict[int, StepDigests])
+    return trace
+
+
+def _read_traces(context: RunContext, directory: str, world_size: int) -> Sequence[Trace]:
     path = storage_path(context.checkpoint_dir, timeout=0.0) / context.job / directory
+    traces: list[dict[int, StepDigests]] = [{} for _ in range(world_size)]
     try:
         data = call_within(lambda: read_step_record(path), path)
-        by_rank: list[bytes] = [] if data is None else msgpack_codec.decode(data, list[bytes])
-        return msgpack_codec.decode(by_rank[rank], dict[int, StepDigests]) if rank < len(by_rank) else {}
+        record: _Record = {} if data is None else msgpack_codec.decode(data, _Record)
+        for step, by_rank in record.items():
+            for trace, encoded in zip(traces, by_rank, strict=False):
+                digests: StepDigests | None = msgpack_codec.decode(encoded, StepDigests | None)
+                if digests is not None:
+                    trace[step] = digests
     except (OSError, ReknitError) as error:
         _log.debug("failed to read a step record", checkpoint=directory, error=str(error))
-        return {}
+    return traces

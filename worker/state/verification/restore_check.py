@@ -52,9 +52,11 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         found = max(_differences(name, saved, live, live_checksums), key=lambda one: one.is_error, default=None)
         ours += [found] if found else []
     reported: dict[tuple[str, bool], str] = {}
-    for rank, theirs in enumerate(group.all_gather(ours, list[Difference])):
-        for one in theirs:
-            reported.setdefault((one.item, one.is_error), f"on rank {rank}, {one.description}")
+    # Usually, all ranks find the same differences, so only the lowest rank sends them.
+    while first := group.first((group.rank, ours) if ours else None, tuple[int, list[Difference]]):
+        rank, theirs = first
+        reported |= {(one.item, one.is_error): f"on rank {rank}, {one.description}" for one in theirs}
+        ours = [one for one in ours if (one.item, one.is_error) not in reported]
     for (name, is_error), description in reported.items():
         if is_error:
             raise StateError(

@@ -59,7 +59,7 @@ class Condition(enum.Enum):
     THREADS = "thread count"
 
 
-class Comparison(msgspec.Struct, frozen=True):
+class Comparison(msgspec.Struct, frozen=True, array_like=True):
     """The result of comparing one rank's repeated steps with the original ones."""
 
     compared: int = 0  # The number of steps.
