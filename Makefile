@@ -168,9 +168,9 @@ screenshot: setup  ## Regenerate the README's screenshot of the dashboard
 bench: setup  ## Run the benchmarks
 	$(BIN)/python bench/run.py
 
-# torchft is not a dependency of the project, so it is not installed in .venv.
-bench-peers: setup  ## Install torchft for the benchmarks, in an environment outside this directory
-	$(BIN)/python bench/harness/torchft_venv.py
+# The peers are not dependencies of the project, so they are not installed in .venv.
+bench-peers: setup  ## Install torchft and ft_launcher for the benchmarks, in environments outside this directory
+	$(BIN)/python bench/harness/peer_environments.py
 
 SOAK_MINUTES ?= 10
 SOAK_MODES ?= ring restart

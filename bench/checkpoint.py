@@ -35,7 +35,8 @@ from harness.offspring import ProcessTracker
 from reknit.events import CheckpointCommitted
 
 SYSTEMS = ("reknit", "reknit_restart", "dcp", "torch_save", "safetensors")
-"""`reknit` is ring mode. The first three are compared, so they always run."""
+"""`reknit` is ring mode."""
+PARTS = (*SYSTEMS, "overhead")
 STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
 """Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput loss in percent."""
 LIMITS = (("reknit", "stall_ms", STALL), ("reknit", "durable_ms", DURABLE), ("reknit_restart", "stall_ms", STALL))
@@ -155,13 +156,13 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
 
 
 def misses(found: Mapping[str, Any]) -> list[str]:
-    """Return a message for each target that the results miss."""
+    """Return a message for each target that the measured parts miss."""
     missed = [
         f"{name}: {found[system][name]} with {system} and {found['dcp'][name]} with DCP; the limit is {limit} x"
         for system, name, limit in LIMITS
-        if not found[system][name] <= limit * found["dcp"][name]
+        if {system, "dcp"} <= found.keys() and not found[system][name] <= limit * found["dcp"][name]
     ]
-    if not found["overhead_pct"] <= OVERHEAD:
+    if "overhead_pct" in found and not found["overhead_pct"] <= OVERHEAD:
         missed.append(f"a checkpoint every {WINDOW} steps costs {found['overhead_pct']}%; the limit is {OVERHEAD}%")
     return missed
 
@@ -174,11 +175,13 @@ def main() -> int:
     parser.add_argument(
         "--saves", type=int, default=10, help="saves per run; with fewer than the default, the stall is mostly noise"
     )
-    parser.add_argument("--only-dcp", action="store_true", help="omit torch.save and safetensors")
+    parser.add_argument(
+        "--only", nargs="+", choices=PARTS, default=PARTS, help="parts to measure; the systems' targets need dcp"
+    )
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    systems = SYSTEMS[:3] if args.only_dcp else SYSTEMS
+    systems = [system for system in SYSTEMS if system in args.only]
     measured: dict[str, Turn] = {system: defaultdict(list) for system in systems}
     for number in range(args.rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
@@ -189,8 +192,9 @@ def main() -> int:
         system: {name: round(statistics.median(values), 2) for name, values in samples.items()}
         for system, samples in measured.items()
     }
-    lost = {workers: overhead(workers, args.saves) for workers in (1, 2)}
-    found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}
+    if "overhead" in args.only:
+        lost = {workers: overhead(workers, args.saves) for workers in (1, 2)}
+        found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}
     missed = misses(found)
     print(json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2) if args.json else found)
     for miss in missed:

@@ -38,7 +38,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from harness import machine, spot_systems, standbys, torchft_venv
+from harness import machine, peer_environments, spot_systems, standbys
 from harness.job import NotInTime, wait_for
 from harness.offspring import ProcessTracker
 from harness.shock import WHOLE_WITHIN
@@ -128,7 +128,7 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
         saves = [json.loads(line) for line in (system.steps / "saves.log").read_text().splitlines()]
         results["checkpoint"] = {key: round(statistics.median(save[key] for save in saves), 3) for key in saves[0]}
     if isinstance(system, SpotTorchft):
-        results["version"] = torchft_venv.version(system.python)
+        results["version"] = system.environment.version(system.python)
     return results
 
 
@@ -170,8 +170,8 @@ def main() -> int:
         for name in args.systems.split(","):
             try:
                 if name == "torchft":
-                    SpotTorchft.python = torchft_venv.python(args.torchft_python)
-            except torchft_venv.NotInstalled as error:
+                    SpotTorchft.python = SpotTorchft.environment.python(args.torchft_python)
+            except peer_environments.NotInstalled as error:
                 systems[name] = {"error": str(error)}
                 continue
             systems[name] = measure(name, trace, Path(args.keep or temporary, name).absolute())

@@ -23,12 +23,13 @@ The results for each fault are:
                     in a run counts, because later restarts are delayed by backoff.
 
 The system `reknit` is ring mode. The other systems are measured with the faults that they support: torchrun (DDP over
-gloo), restart mode with the same script, ring mode with a script that imports transformers, and torchft with the
-settings of its README and with short timeouts, from a separate environment (see torchft_venv.py). `whole_again`
-contains the ratios.
+gloo), NVIDIA's ft_launcher and restart mode with the same script, ring mode with a script that imports transformers,
+and torchft with the settings of its README and with short timeouts. ft_launcher and torchft have separate environments
+(see peer_environments.py). `whole_again` contains the ratios.
 
 `--systems reknit-restart,torchrun` compares these two launchers in detail instead (see restart_comparison.py), and
-reports the results under `restart_mode`. `--parts` selects among:
+reports the results under `restart_mode`. If ft_launcher is listed too, it runs the same four scripts, without a
+target. `--parts` selects among:
 
     plain, transformers, lightning, side-effects
                  The script without further imports, with a framework, or with a package that starts a thread, opens a
@@ -50,17 +51,18 @@ import random
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from harness import machine, restart_comparison, torchft_venv
+from harness import machine, peer_environments, restart_comparison
 from harness.figures import median_and_max
 from harness.hosts import NoNetworks, own_network
 from harness.job import NotInTime
 from harness.offspring import ProcessTracker
 from harness.shock import FaultResult, System, inject_fault, until_whole
+from harness.system_ft_launcher import FtLauncher
 from harness.system_reknit import Importing, Reknit, Restarted
 from harness.system_torchft import Torchft, TunedTorchft
 from harness.system_torchrun import Torchrun
@@ -92,11 +94,12 @@ TARGETS = {
     "drain": Target(gap=0.050),
 }
 ANY = tuple(TARGETS)
+RESTARTING_PEERS: dict[str, type[Torchrun]] = {"torchrun": Torchrun, "ft_launcher": FtLauncher}
 SYSTEMS: dict[str, type[Reknit] | type[Torchrun] | type[Torchft]] = {
     "reknit": Reknit,
     "reknit-restart": Restarted,
     "reknit-transformers": Importing,
-    "torchrun": Torchrun,
+    **RESTARTING_PEERS,
     "torchft": Torchft,
     "torchft-tuned": TunedTorchft,
 }
@@ -120,6 +123,7 @@ class Options:
         count, peer_count: The number of faults for ring mode, and for each other system.
         keep: If given, the directory in which the jobs' state directories are kept.
         parts: The parts of the comparison of restart mode with torchrun.
+        interpreters: The interpreter of each peer by name, or None for that of its cached environment.
     """
 
     event: str
@@ -129,6 +133,7 @@ class Options:
     seed: int = 0
     keep: Path | None = None
     parts: tuple[str, ...] = restart_comparison.PARTS
+    interpreters: Mapping[str, Path | None] = field(default_factory=dict)
 
 
 def measure(name: str, options: Options) -> list[FaultResult]:
@@ -234,45 +239,52 @@ def ratios(document: dict[str, Any]) -> dict[str, float]:
     }
 
 
-def skip_reason(name: str, options: Options, python: Callable[[], Path]) -> str:
-    """Return the reason why a system cannot be measured, or an empty string if it can."""
+def prepare(name: str, options: Options) -> dict[str, str]:
+    """Install a system if necessary. Returns its settings and version, or under "skipped" why it cannot be measured."""
     system = SYSTEMS[name]
     if system is Reknit:
-        return ""
+        return {}
     if options.event not in system.events:
-        return f"{options.event} is not supported or not measured for this system"
-    if issubclass(system, Torchft):
-        try:
-            system.python = python()
-        except torchft_venv.NotInstalled as error:
-            return str(error)
-    return ""
+        return _skip(name, f"{options.event} is not supported or not measured for this system")
+    if not issubclass(system, Torchft | FtLauncher):
+        return {"settings": system.settings}
+    environment = system.environment
+    try:
+        system.python = environment.python(options.interpreters.get(environment.name))
+    except peer_environments.NotInstalled as error:
+        return _skip(name, str(error))
+    return {"settings": system.settings, "version": environment.version(system.python)}
 
 
-def measured(systems: list[str], options: Options, python: Callable[[], Path] = torchft_venv.python) -> dict[str, Any]:
+def _skip(name: str, reason: str) -> dict[str, str]:
+    _log(f"{name}: skipped: {reason}")
+    return {"skipped": reason}
+
+
+def measured(systems: list[str], options: Options) -> dict[str, Any]:
     """Measure the systems one after another, and return the JSON report."""
     document: dict[str, Any] = {}
     details: dict[str, Any] = {"event": options.event, "workers": options.workers, "seed": options.seed}
     details["machine"] = machine.describe()
-    compares_launchers = {"reknit-restart", "torchrun"} <= set(systems) and options.event in Restarted.events
+    for name in systems:
+        document[name] = prepare(name, options)
+    systems = [name for name in systems if "skipped" not in document[name]]
+    compares_launchers = {"reknit-restart", "torchrun"} <= set(systems)
     if compares_launchers:
-        systems = [name for name in systems if name not in ("reknit-restart", "torchrun")]
-        new_directory = functools.partial(_run_directory, options.keep)
+        peers = {name: peer for name, peer in RESTARTING_PEERS.items() if name in systems}
+        systems = [name for name in systems if name not in ("reknit-restart", *peers)]
         document["restart_mode"] = restart_comparison.measure(
-            options.parts, options.workers, options.peer_count, options.seed, new_directory
+            peers,
+            options.parts,
+            workers=options.workers,
+            kills=options.peer_count,
+            seed=options.seed,
+            new_directory=functools.partial(_run_directory, options.keep),
         )
     for name in systems:
-        if why := skip_reason(name, options, python):
-            document[name] = {"skipped": why}
-            _log(f"{name}: skipped: {why}")
-            continue
         faults = measure(name, options)
-        document[name] = summary(options.event, faults)
+        document[name] |= summary(options.event, faults)
         details[name] = [asdict(fault) for fault in faults]
-        if (system := SYSTEMS[name]) is not Reknit:
-            document[name]["settings"] = system.settings
-        if issubclass(system, Torchft):
-            document[name]["version"] = torchft_venv.version(system.python)
     details["load_1m_at_end"] = machine.load()
     document["details"] = details
     document["whole_again"] = ratios(document)
@@ -328,6 +340,9 @@ def main() -> int:
     parser.add_argument(
         "--torchft-python", type=Path, metavar="PATH", help="Python interpreter that has torchft installed"
     )
+    parser.add_argument(
+        "--ft-launcher-python", type=Path, metavar="PATH", help="Python interpreter that has ft_launcher installed"
+    )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each job's state directory (REKNIT_HOME) in DIR")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
@@ -343,8 +358,9 @@ def main() -> int:
         except NoNetworks as error:
             parser.exit(1, f"failed to create network namespaces: {error}\n")
     peer_count = args.peer_count if args.peer_count is not None else min(args.count, DEFAULT_PEER_COUNT)
-    options = Options(args.event, args.workers, args.count, peer_count, args.seed, args.keep, parts)
-    document = measured(systems, options, lambda: torchft_venv.python(args.torchft_python))
+    interpreters = {"torchft": args.torchft_python, "ft_launcher": args.ft_launcher_python}
+    options = Options(args.event, args.workers, args.count, peer_count, args.seed, args.keep, parts, interpreters)
+    document = measured(systems, options)
     if args.json:
         print(json.dumps(document, indent=2))
     else:

@@ -9,11 +9,13 @@ allreduce   The ring, gloo, four servers, four servers with bf16, and a single s
             `--reduction auto` chooses with four servers and with one.
 training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each worker computes a single
             sequence per step, so the links dominate the step time. A job that computes more per step gains less.
+            The ring and the servers run with and without `--overlap`. Each round runs DDP and all `--jobs`, and
+            `ratios_vs_ddp` has each job's median ratio to the DDP of the same round.
 recovery    The delay of the next step after a server or a worker is killed, alternately in one job over loopback.
 
     ratio_vs_ring, ratio_vs_gloo   The speedup of the all-reduce with four servers. The targets are 1.6 and 1.3.
     ratio_bf16                     The further speedup with bf16 gradients. The target is 1.7.
-    training.ratio_vs_ddp          The speedup of a training step with four servers. The target is 1.2.
+    training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.2.
     identical                      Whether all sums of reknit are bitwise identical to a left-to-right sum in torch.
 
 The exit status is 1 if a target is missed, a sum or a final hash differs, a server carries no chunks, or a killed
@@ -25,7 +27,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
-import itertools
 import json
 import math
 import random
@@ -64,7 +65,9 @@ WARMUP_ATTEMPTS = 5
 MODEL = "language"
 TRAINING_FLAGS = {
     "ring": ("--reduction", "ring"),
+    "ring_overlap": ("--reduction", "ring", "--overlap"),
     "servers": ("--reduction", "servers"),
+    "servers_overlap": ("--reduction", "servers", "--overlap"),
     "servers_bf16": ("--reduction", "servers", "--gradient-dtype", "bf16"),
 }
 RECOVERY_SIZE = 3
@@ -241,7 +244,8 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             flags=[*TRAINING_FLAGS[system]],
             hosts=network,
         )
-        servers = {f"rs{number}": network.add() for number in range(0 if system == "ring" else SERVERS)}
+        server_count = SERVERS if "servers" in TRAINING_FLAGS[system] else 0
+        servers = {f"rs{number}": network.add() for number in range(server_count)}
         job.start()
         for name, host in servers.items():
             job.start_server(name, host)
@@ -250,6 +254,8 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             (finished,) = wait_for("the outcome of the job", lambda: log.of(JobFinished), 10.0)
         if finished.outcome != "completed":
             raise RuntimeError(f"the job {system} did not complete: {finished.reason}\n{job.printed()}")
+        if "--overlap is disabled" in job.log_file.read_text(errors="replace"):
+            raise RuntimeError(f"a worker of the job {system} disabled --overlap:\n{job.printed()}")
         done = [record for record in workers.reader.look() if record.step >= 2 * args.steps // 3]
         since = min(record.time for record in done)
         changed = any(isinstance(one.event, ReductionSelected) and one.time > since for one in log.received)
@@ -276,21 +282,35 @@ def train_ddp(args: argparse.Namespace) -> float:
 
 def measure_training(args: argparse.Namespace) -> dict[str, Any]:
     """Train a small transformer with each system, and return that section of the report."""
-    seconds: dict[str, list[float]] = {system: [] for system in ("ddp", *TRAINING_FLAGS)}
-    hashes = {}
-    compared = [("ddp", "servers")[:: -1 if number % 2 else 1] for number in range(args.rounds)]
-    for system in itertools.chain(*compared, ("ring", "servers_bf16")):
-        machine.wait_until_quiet(IDLE_TIMEOUT)
-        step_seconds, hashes[system] = (train_ddp(args), "") if system == "ddp" else train_reknit(system, args)
-        seconds[system].append(step_seconds)
-    del hashes["ddp"]
-    ratios = [ddp / servers for ddp, servers in zip(seconds["ddp"], seconds["servers"], strict=True)]
+    systems = list(args.jobs)
+    systems.insert(len(systems) // 2, "ddp")  # The machine's speed drifts, so DDP runs close to all jobs.
+    seconds: dict[str, list[float]] = {system: [] for system in systems}
+    hashes: dict[str, list[str]] = {job: [] for job in args.jobs}
+    for number in range(args.rounds):
+        for system in reversed(systems) if number % 2 else systems:
+            machine.wait_until_quiet(IDLE_TIMEOUT)
+            if system == "ddp":
+                step_seconds = train_ddp(args)
+            else:
+                step_seconds, state_hash = train_reknit(system, args)
+                hashes[system].append(state_hash)
+            seconds[system].append(step_seconds)
+            print(f"round {number + 1}, {system}: {1 / step_seconds:.2f} steps per second", file=sys.stderr, flush=True)
+    return summarize_training(seconds, hashes)
+
+
+def summarize_training(seconds: dict[str, list[float]], hashes: dict[str, list[str]]) -> dict[str, Any]:
+    """Return the training section, given each system's seconds per step and each job's final hash in each round."""
+    ratios = {
+        job: [round(ddp / own, 3) for ddp, own in zip(seconds["ddp"], seconds[job], strict=True)] for job in hashes
+    }
+    fp32_hashes = {state_hash for job in hashes if "bf16" not in TRAINING_FLAGS[job] for state_hash in hashes[job]}
     return {
-        "ratio_vs_ddp": round(statistics.median(ratios), 3),
-        "ratio_by_round": [round(ratio, 3) for ratio in ratios],
+        "ratios_vs_ddp": {job: round(statistics.median(values), 3) for job, values in ratios.items()},
+        "ratios_by_round": ratios,
         "steps_per_s": {system: round(1 / statistics.median(times), 2) for system, times in seconds.items()},
         "hashes": hashes,
-        "same_hash": hashes["ring"] == hashes["servers"] != "",
+        "same_hash": len(fp32_hashes) <= 1 and all(fp32_hashes),
     }
 
 
@@ -404,12 +424,12 @@ def misses(report: dict[str, Any]) -> list[str]:
             for server, count in chunks.items()
             if not count
         ]
-    if (section := report.get("training")) and not section["same_hash"]:
-        found.append(f"the ring and the servers ended with different hashes: {section['hashes']}")
-    if (section := report.get("training")) and section["ratio_vs_ddp"] < MIN_TRAINING_RATIO:
-        found.append(
-            f"a step with servers is {section['ratio_vs_ddp']} x DDP, below the target of {MIN_TRAINING_RATIO}"
-        )
+    if section := report.get("training"):
+        if not section["same_hash"]:
+            found.append(f"the jobs with fp32 gradients ended with different hashes: {section['hashes']}")
+        ratio = section["ratios_vs_ddp"].get("servers")
+        if ratio is not None and ratio < MIN_TRAINING_RATIO:
+            found.append(f"a step with servers is {ratio} x DDP, below the target of {MIN_TRAINING_RATIO}")
     if section := report.get("recovery"):
         server, worker = section["server_delay_s"]["median"], section["worker_delay_s"]["median"]
         if server > worker:
@@ -425,6 +445,9 @@ def main() -> int:
     parser.add_argument("--mbit", type=float, default=200, help="bandwidth of each host in each direction, in Mbit/s")
     parser.add_argument("--floats", type=int, default=4_000_000, help="gradient elements in each all-reduce")
     parser.add_argument("--rounds", type=int, default=3, help="measurements of each compared system")
+    parser.add_argument(
+        "--jobs", nargs="+", choices=TRAINING_FLAGS, default=list(TRAINING_FLAGS), help="training jobs (default: all)"
+    )
     parser.add_argument("--steps", type=int, default=100, help="steps of each training job")
     parser.add_argument("--kills", type=int, default=5, help="number of killed servers, and of killed workers")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")

@@ -1,4 +1,4 @@
-"""Compares restart mode with torchrun on one node: the start, restarts, and the resources beside the ranks.
+"""Compares restart mode with torchrun and ft_launcher on one node: the start, restarts, and the added resources.
 
 Each script starts three times under each launcher, in alternation, and the median time to the first step is reported.
 In the last run, one rank is killed right after the first step. Further kills follow, each as soon as reknit's standbys
@@ -16,7 +16,7 @@ import statistics
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 from pathlib import Path
@@ -64,14 +64,23 @@ Report = dict[str, Any]
 NewDirectory = Callable[[str], AbstractContextManager[Path]]
 
 
-def measure(parts: Collection[str], workers: int, kills: int, seed: int, new_directory: NewDirectory) -> Report:
-    """Measure some of the `PARTS`, and return the results by part."""
+def measure(
+    peers: Mapping[str, type[Torchrun]],
+    parts: Collection[str],
+    *,
+    workers: int,
+    kills: int,
+    seed: int,
+    new_directory: NewDirectory,
+) -> Report:
+    """Measure some of the `PARTS`, and return the results by part. The targets refer to the peer "torchrun"."""
+    launchers: dict[str, type[Restarted | Torchrun]] = {"reknit": Restarted, **peers}
     report: Report = {}
     for script in (script for script in SCRIPTS if script in parts):
         runs: Report = {}
-        starts: dict[str, list[float]] = {"reknit": [], "torchrun": []}
+        starts: dict[str, list[float]] = {name: [] for name in launchers}
         # reknit runs first, so that a cold page cache cannot favor it.
-        for _, (name, launcher) in itertools.product(range(_STARTS), (("reknit", Restarted), ("torchrun", Torchrun))):
+        for _, (name, launcher) in itertools.product(range(_STARTS), launchers.items()):
             with ProcessTracker() as offspring, new_directory(f"{name}-{script}-{len(starts[name])}") as directory:
                 (packages := directory / "site-packages").mkdir()
                 (packages / "import_side_effects.py").write_text(_PACKAGE)
@@ -86,6 +95,8 @@ def measure(parts: Collection[str], workers: int, kills: int, seed: int, new_dir
         for name, run in runs.items():
             print(f"{script}, {name}: { {k: v for k, v in run.items() if k != 'faults'} }", file=sys.stderr)
         report[script] = runs | _compare(runs["reknit"], runs["torchrun"])
+        for name in peers.keys() - {"torchrun"}:
+            report[script][f"vs_{name}"] = _compare(runs["reknit"], runs[name])
     if "resize" in parts:
         with ProcessTracker() as offspring, new_directory("reknit-resize") as directory:
             report["resize"] = _lose_node(offspring, directory)
@@ -133,7 +144,7 @@ def _run(system: Restarted | Torchrun, script: str, workers: int, kills: int, rn
         return fault.whole_again_s
 
     results: Report = {"early_recovery_s": kill((0.0, 0.0))}
-    # torchrun prepares nothing, so its first restart is like any other.
+    # The peers prepare nothing, so their first restart is like any other.
     recoveries = [results["early_recovery_s"]] if isinstance(system, Torchrun) else []
     _wait_for_standbys(system)
     results["pss_mb"] = round(sum(psutil.Process(pid).memory_full_info().pss for pid in system.offspring.alive()) / 1e6)

@@ -7,6 +7,7 @@ import socket
 import subprocess
 from pathlib import Path
 
+from harness import peer_environments
 from harness.job import SCRIPTS
 from harness.offspring import ProcessTracker
 from harness.processes import Processes
@@ -28,6 +29,7 @@ class Torchft(Processes):
     events = ("kill-worker", "freeze")
     lighthouse: tuple[str, ...] = README
     settings = f"lighthouse {' '.join(README)}; manager.allreduce of one flat gradient, no DDP wrapper"
+    environment = peer_environments.TORCHFT
     python: Path
 
     def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:

@@ -27,7 +27,7 @@ class Torchrun(Processes):
 
     within = 180.0
     faults_per_run = 0
-    events = ("kill-worker", "kill-node", "freeze")
+    events: tuple[str, ...] = ("kill-worker", "kill-node", "freeze")
     settings = SETTINGS
     warmup_seconds = 10.0
     script = "steps_torchrun.py"
@@ -79,8 +79,12 @@ class Torchrun(Processes):
         if self.event == "kill-node":
             self._start_node(victim)
 
+    def launcher_command(self) -> list[str]:
+        """Return the command that starts the launcher, without the options that describe the job."""
+        return [sys.executable, "-m", "torch.distributed.run"]
+
     def _start_node(self, node: str) -> None:
-        command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(self._each)]
+        command = [*self.launcher_command(), "--nproc-per-node", str(self._each)]
         command += ["--max-restarts", "1000000"]
         if len(self.nodes) > 1:
             command += ["--nnodes", f"1:{len(self.nodes)}", "--rdzv-backend", "c10d", "--rdzv-id", "bench"]
