@@ -224,7 +224,7 @@ def _update_restart_mode_timers(state: MembershipState, now: float) -> Membershi
     log_state, local = state.log_state, state.local
     assert log_state.spec is not None
     attempt = log_state.attempts.latest
-    running = {member.node for member in attempt.running} if attempt is not None else set()
+    running = set(attempt.running_nodes) if attempt is not None else set()
     local = dataclasses.replace(local, idle_since=_since(local.idle_since, not running, now))
     if is_local_outage(local, now) or running & missing_nodes.unresponsive_nodes(log_state, local, now):
         local = dataclasses.replace(local, outage_at=now)
@@ -407,7 +407,7 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
         if worker.key in log_state.living and worker.key not in log_state.leasing and log_state.mode == "ring"
     }
     if (attempt := log_state.attempts.latest) is not None:  # `missing_nodes` decides about the nodes of running ranks.
-        living.update(member.node for member in attempt.running)
+        living.update(attempt.running_nodes)
     return [
         node
         for node in log_state.nodes.values()

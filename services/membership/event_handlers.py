@@ -359,6 +359,8 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
             return _on_refused(log_state, event)
         case WorkerDying() if log_state.open:
             return _mark_exiting(log_state, event)
+        case WorkerExited() if log_state.open and log_state.mode != "ring":
+            return dataclasses.replace(log_state)  # `restart_mode` records the exit, and needs the advanced clock.
         case WorkerExited() if log_state.open:
             return _exited(log_state, event)
         case WorkerFailed() if log_state.open and event.rank < 0:
@@ -402,11 +404,11 @@ def _started(log_state: LogState, event: WorkerStarted) -> LogState:
             known.key,
             Termination("died", make_evidence("join", event.worker, event.node, detail), known.node),
         )
-    started = StartedProcess(event.worker, event.incarnation, event.node)
+    started = log_state.started
+    if log_state.mode == "ring":  # In restart mode, `node.ready` lists the processes.
+        started = put(started, event.worker, StartedProcess(event.worker, event.incarnation, event.node))
     log_state = mark_node_found(log_state, event.node)
-    return dataclasses.replace(
-        log_state, started=put(log_state.started, event.worker, started), drains=log_state.drains - {event.worker}
-    )
+    return dataclasses.replace(log_state, started=started, drains=log_state.drains - {event.worker})
 
 
 def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
@@ -490,7 +492,6 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
     graceful = (
         event.expected
         or requested
-        or log_state.mode != "ring"  # Restart mode counts one failure per attempt, not one per process.
         or (event.code == 0 and not registered)  # The script succeeded without joining the ring.
         or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "verification"))
     )

@@ -46,7 +46,7 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
         growth = _restarted(before, previous, attempt)
     else:
         growth = _with_event(after, attempt, event, at)
-        if attempt is not previous and previous.running and not attempt.running:
+        if attempt is not previous and previous.is_running and not attempt.is_running:
             idle_seconds = min((e.idle_seconds for e in attempt.exits.values() if e.idle_seconds), default=0.0)
             growth = replace(growth, stopped_at=at - idle_seconds)
         if after.attempts.dead_agents != before.attempts.dead_agents:
@@ -208,7 +208,7 @@ def deferral_of_targets(log_state: LogState, proposed: TargetsSet, now: float) -
     """Return why the ranks of an earlier ``reknit scale`` are not moved to new nodes yet, or ``None`` if they may."""
     attempt = log_state.attempts.latest
     is_scaled_by_user = log_state.scaled is not None and not log_state.scaled_for
-    if attempt is None or not attempt.running or not is_scaled_by_user:
+    if attempt is None or not attempt.is_running or not is_scaled_by_user:
         return None
     if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():
         return None
@@ -226,7 +226,7 @@ def withheld_nodes(log_state: LogState) -> set[str]:
     A restart normally admits all waiting nodes. A flapping node would then return in each restart that it has caused.
     """
     attempt = log_state.attempts.latest
-    if attempt is None or attempt.running or not _settle(log_state, attempt).is_flapping:
+    if attempt is None or attempt.is_running or not _settle(log_state, attempt).is_flapping:
         return set()
     trusted = _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested
     return log_state.nodes.keys() - trusted

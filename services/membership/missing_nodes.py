@@ -182,7 +182,7 @@ def lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, 
         return []
     if not attempt.stopping and is_waiting(log_state, local, now):
         return []
-    running = list(dict.fromkeys(member.node for member in attempt.running))
+    running = attempt.running_nodes
     timeout = log_state.spec.unresponsive_timeout
     # In a planned stop, the ranks may still be saving, and the loss of a node would interrupt them.
     may_be_saving = attempt.planned and any(not node_is_gone(local, node, now) for node in running)

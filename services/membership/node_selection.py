@@ -5,7 +5,6 @@ See docs/design/resizing.md.
 
 from __future__ import annotations
 
-import collections
 import functools
 import operator
 from collections.abc import Iterable, Mapping, Sequence
@@ -33,7 +32,7 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
 def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
     """Return the number of ranks that each of some nodes is expected to run in the next attempt."""
     attempts = log_state.attempts
-    latest = collections.Counter(member.node for member in attempts.latest.members) if attempts.latest else {}
+    latest = {node: len(workers) for node, workers in attempts.latest.index.workers.items()} if attempts.latest else {}
     ready = {node: len(report.members) for node, report in attempts.ready.items()}
     known = {**latest, **log_state.targets, **ready}
     return {node: known.get(node, log_state.nodes[node].nproc) for node in nodes}
@@ -71,8 +70,14 @@ def select_size(log_state: LogState, counts: Mapping[str, int], candidates: Iter
     """Return the nodes that give the first possible one of some world sizes, or nothing if none is possible."""
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
+    if len(set(counts.values())) == 1:  # Equal nodes need no table, whose size is cubic in the number of nodes.
+        numbers = {number * counts[nodes[0]]: number for number in permitted}
+        needed = next((numbers[size] for size in candidates if size in numbers), 0)
+        return {node: counts[node] for node in nodes[:needed]}
     sums = _subset_sums(tuple(counts[node] for node in nodes))
-    possible = ((size, number) for size in candidates for number in permitted if _has_bit(sums[0][number], size))
+    all_sums = functools.reduce(operator.or_, (sums[0][number] for number in permitted), 0)
+    reachable = (size for size in candidates if _has_bit(all_sums, size))
+    possible = ((size, number) for size in reachable for number in permitted if _has_bit(sums[0][number], size))
     missing_ranks, missing_nodes = next(possible, (0, 0))
     selected = {}
     for index, node in enumerate(nodes):
@@ -90,7 +95,7 @@ def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
         return list(nodes)
     # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
     known = [*log_state.attempts.fallback_nodes] if attempt.has_failed_size else []
-    known += [member.node for member in attempt.members]
+    known += attempt.index.workers
     known += [node for node, _ in attempt.plan.layout]
     positions = {node: position for position, node in enumerate(dict.fromkeys(known))}
     suspects = {failed.node for failed in log_state.attempts.size_limits.failed}

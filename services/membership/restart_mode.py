@@ -90,12 +90,12 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if attempts is log_state.attempts:
         return log_state
     log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
-    if before is None or attempt is None or attempt.running:
+    if before is None or attempt is None or attempt.is_running:
         return log_state
-    if before.running:
+    if before.is_running:
         log_state = _record_progress(log_state, attempt)
     # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs their last steps.
-    if attempt.failure is not None and (before.running or before.failure is None):
+    if attempt.failure is not None and (before.is_running or before.failure is None):
         log_state = _handle_failure(log_state, attempt, attempt.failure)
     return log_state
 
@@ -140,7 +140,7 @@ def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
 def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
     """Record that all worker processes of a node have terminated, for example because its agent exited."""
     attempt = attempts.latest
-    if attempt is not None and any(member.node == node for member in attempt.running):
+    if attempt is not None and attempt.is_running_on(node):
         attempt = dataclasses.replace(attempt, lost=put(attempt.lost, node, reason))
     ready = {name: report for name, report in attempts.ready.items() if name != node}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
@@ -189,11 +189,11 @@ def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
 
 def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
     process = event.worker, event.incarnation
-    ready = {
-        node: report
-        for node, report in attempts.ready.items()
-        if all((member.worker, member.incarnation) != process for member in report.members)
-    }
+    ready = attempts.ready
+    # Only running ranks announce that they leave, so only an exit can affect the idle processes of a node.
+    report = ready.get(event.node) if isinstance(event, WorkerExited) else None
+    if report is not None and any((member.worker, member.incarnation) == process for member in report.members):
+        ready = {node: other for node, other in ready.items() if other is not report}
     attempt = attempts.latest
     if attempt is not None and attempt.rank_of(*process) is not None:
         if isinstance(event, WorkerExited):
@@ -340,7 +340,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     """Return the next event to publish for a job in restart mode, such as a restart of all ranks, or ``None``."""
     log_state = state.log_state
     attempt = log_state.attempts.latest
-    if attempt is not None and attempt.running:
+    if attempt is not None and attempt.is_running:
         return _supervise(state, attempt, now)
     if (end := _failed_end(log_state, state.local, now)) is not None:
         is_undecided = end.numerical_fault is not None and rollbacks.awaits_health_checks(log_state, state.local, now)

@@ -70,6 +70,26 @@ class ResizePlan:
     announcements: int = 0
 
 
+@dataclasses.dataclass(frozen=True)
+class MemberIndex:
+    """Finds the members of an attempt without a search, which each of a restart's events would otherwise need."""
+
+    members: tuple[Member, ...] = ()
+
+    @functools.cached_property
+    def ranks(self) -> dict[WorkerIncarnation, int]:
+        """The rank of each process."""
+        return {(member.worker, member.incarnation): rank for rank, member in enumerate(self.members)}
+
+    @functools.cached_property
+    def workers(self) -> dict[str, list[str]]:
+        """The workers of each node, in rank order."""
+        workers: dict[str, list[str]] = {}
+        for member in self.members:
+            workers.setdefault(member.node, []).append(member.worker)
+        return workers
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
     """One launch of all ranks of a job in restart mode. Each restart creates a new attempt."""
@@ -93,6 +113,11 @@ class Attempt:
     has_failed_size: bool = False  # Whether its failure counts against its world size.
     limited: SizeLimited | None = None  # The latest one that was announced.
     limit_announcements: int = 0
+    index: MemberIndex = dataclasses.field(default=MemberIndex(), compare=False, repr=False)  # Shared by all copies.
+
+    def __post_init__(self) -> None:
+        if self.index.members is not self.members:
+            object.__setattr__(self, "index", MemberIndex(self.members))
 
     @property
     def has_failed(self) -> bool:
@@ -102,7 +127,7 @@ class Attempt:
     @property
     def nodes(self) -> set[str]:
         """The nodes on which the ranks were started."""
-        return {member.node for member in self.members}
+        return set(self.index.workers)
 
     @property
     def worked_seconds(self) -> float:
@@ -110,9 +135,19 @@ class Attempt:
         return max((exit_.worked_seconds for exit_ in self.exits.values()), default=0.0)
 
     @property
-    def running(self) -> tuple[Member, ...]:
-        """The workers of this launch that have not reported an exit and whose nodes have not been lost."""
-        return tuple(m for m in self.members if m.worker not in self.exits and m.node not in self.lost)
+    def is_running(self) -> bool:
+        """Whether any rank has neither reported its exit nor been lost with its node."""
+        lost = sum(worker not in self.exits for node in self.lost for worker in self.index.workers.get(node, ()))
+        return len(self.exits) + lost < len(self.members)
+
+    @property
+    def running_nodes(self) -> list[str]:
+        """The nodes that have running ranks, in rank order."""
+        return [node for node in self.index.workers if self.is_running_on(node)]
+
+    def is_running_on(self, node: str) -> bool:
+        """Return whether a node has not been lost, and has a rank that has not reported its exit."""
+        return node not in self.lost and any(worker not in self.exits for worker in self.index.workers.get(node, ()))
 
     @property
     def suspects(self) -> tuple[Member, ...]:
@@ -123,8 +158,7 @@ class Attempt:
 
     def rank_of(self, worker: str, incarnation: int) -> int | None:
         """Return the rank of a process, or ``None`` if it is not part of this attempt."""
-        ranks = (rank for rank, m in enumerate(self.members) if (m.worker, m.incarnation) == (worker, incarnation))
-        return next(ranks, None)
+        return self.index.ranks.get((worker, incarnation))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

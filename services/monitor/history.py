@@ -141,12 +141,13 @@ class Changes:
             spans=(*startup, *sorted(seen, key=lambda span: span.begin), decided),
         )
         known = (*self.known, change)
+        added = set(event.added)
         return dataclasses.replace(
             self,
             known=known[-MAX_CHANGES:],
             discarded=self.discarded + max(len(known) - MAX_CHANGES, 0),
             observations=(),
-            joining={name: startup for name, startup in self.joining.items() if name not in event.added},
+            joining={name: startup for name, startup in self.joining.items() if name not in added},
         )
 
     def _add_spans(self, generation: int, *spans: Span, recovered: float | None = None) -> Changes:

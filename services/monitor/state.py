@@ -21,6 +21,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
     WorkerHeartbeat,
+    WorldChanged,
 )
 from reknit.report import reducer as report_reducer
 from reknit.report.summary import summarize
@@ -83,8 +84,10 @@ class Incidents:
             case WorkerCaughtUp() if event.worker in self.diverged:
                 diverged = {name: e for name, e in self.diverged.items() if name != event.worker}
                 return dataclasses.replace(self, diverged=diverged)
-            case _:
+            case _ if status.mode == "ring" or isinstance(event, WorldChanged):
                 return self._without_recovered(status)
+            case _:  # A restart has thousands of other events, and only its membership change replaces the ranks.
+                return self
 
     def _finite_again(self, event: StepsCommitted | CheckpointRestored, status: Status) -> Incidents:
         assert self.not_finite is not None

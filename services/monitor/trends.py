@@ -102,20 +102,19 @@ class HealthSignals:
             known = self.disks.get(heartbeat.node, Trend())
             trend = known.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else known
             signals = self if trend is known else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
-            for rank in heartbeat.ranks if _is_training(heartbeat) else ():
-                signals = signals.with_memory(rank, now)
-            return signals
+            return signals.with_memory(heartbeat.ranks, now) if _is_training(heartbeat) else signals
         if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
-        return self.with_memory(heartbeat, now)
+        return self.with_memory([heartbeat], now)
 
-    def with_memory(self, heartbeat: WorkerHeartbeat, now: float) -> HealthSignals:
-        """Record the memory use of a worker that is training."""
-        if heartbeat.rss <= 0:
-            return self
-        known = self.memory.get(heartbeat.worker, Trend())
-        trend = known.add(now, heartbeat.rss)
-        return self if trend is known else dataclasses.replace(self, memory={**self.memory, heartbeat.worker: trend})
+    def with_memory(self, heartbeats: Iterable[WorkerHeartbeat], now: float) -> HealthSignals:
+        """Record the memory use of workers that are training."""
+        changed = {}
+        for heartbeat in heartbeats:
+            known = self.memory.get(heartbeat.worker) or Trend()
+            if heartbeat.rss > 0 and (trend := known.add(now, heartbeat.rss)) is not known:
+                changed[heartbeat.worker] = trend
+        return dataclasses.replace(self, memory={**self.memory, **changed}) if changed else self
 
     def apply(self, event: Event, before: Status, after: Status, at: float) -> HealthSignals:
         """Update the failure prediction data with one event, given the job status before and after it.
@@ -135,7 +134,9 @@ class HealthSignals:
                 return dataclasses.replace(self, breaks=(*recent, *_broken_links(event, nodes, at)))
             case DrainRequested(replace=True, target=target) if _was_slow(event) and target in after.workers:
                 return dataclasses.replace(self, replaced=self.replaced | {after.workers[target].node})
-        restarted = [w for w in self.memory if _incarnation(before, w) != _incarnation(after, w)]
+        # In restart mode, the membership change resets all trends.
+        candidates = self.memory if after.mode == "ring" else ()
+        restarted = [w for w in candidates if _incarnation(before, w) != _incarnation(after, w)]
         return self._without(restarted) if restarted else self
 
     def compare(self, ratios: Mapping[str, float], now: float) -> HealthSignals:

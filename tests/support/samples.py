@@ -88,6 +88,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.RunEndRequested(run="r1", outcome="stopped", reason="requested by reknit stop"),
     events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
     events.MilestoneReached(run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5),
+    events.LastStepReported("r1", 3, 42, idle_seconds=1.5, saving_before=0.5, saving_after=0.25),
     events.NumericalFaultReported("r1", 3, "recurred", events.NumericalFault("non-finite", 121, 120, "model.bias", 1)),
     events.UsableSizesReported("r1", 3, "batch", events.UsableSizes((1, 2, 4), "the global batch size is 4")),
     events.LossSpikesChanged("r1", (events.LossSpike(122, 90.0, 0.5, 120, 0.6, has_checkpoint=True),)),

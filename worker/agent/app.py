@@ -31,6 +31,7 @@ from reknit.events import (
     NodeHeartbeat,
     WorkerHeartbeat,
     WorldChanged,
+    subscriptions,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.gossip.config import TRAIN
@@ -235,8 +236,7 @@ class Agent:
         self._state = replace(self._state, joined=seq)
         self._update_last_will(seq)
         await self._start_gossip(bus, seq)
-        areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
-        await bus.follow(self._on_event, job=context.job, areas=areas)
+        await bus.follow(self._on_event, job=context.job, areas=subscriptions.for_agent(context.mode))
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())

@@ -28,6 +28,7 @@ from reknit.events import (
     History,
     HistoryChanged,
     JobSubmitted,
+    LastStepReported,
     NodeProgress,
     NumericalChecks,
     NumericalFaultReported,
@@ -37,7 +38,6 @@ from reknit.events import (
     SizeLimited,
     UsableSizesReported,
     Waits,
-    WorkerExited,
     WorkerHeartbeat,
     WorldChanged,
 )
@@ -130,7 +130,7 @@ class Ranks:
         self._numerical_checks = NumericalChecks()
         self._snapshot_spares: tuple[tuple[str, str], ...] = ()
         self._is_resize_deferred = False
-        self._reported_faults: set[str] = set()  # The message IDs of the latest attempt's reports.
+        self._reported: set[str] = set()  # The message IDs of the latest attempt's reports.
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
         self._master_port: socket.socket | None = None
@@ -213,8 +213,8 @@ class Ranks:
             self._first_run, self._reached_step = event.first_run or event.run, 0
         elif isinstance(event, HistoryChanged) and event.request.rollback_to is not None:
             self._reached_step = event.request.rollback_to
-        elif isinstance(event, WorkerExited):
-            self._reached_step = max(self._reached_step, event.last_step)
+        elif isinstance(event, LastStepReported) and event.step is not None:
+            self._reached_step = max(self._reached_step, event.step)
         elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
             self._latest_checkpoint = generation_of(event.checkpoint), event.step
             self._release_superseded(generation_of(event.checkpoint))
@@ -300,7 +300,7 @@ class Ranks:
         self._numerical_checks = world.numerical_checks
         self._snapshot_spares = world.snapshot_spares
         self._is_resize_deferred = False
-        self._reported_faults.clear()
+        self._reported.clear()
         local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
         self._in_rank_order = [worker for _, worker in local]
         if not keep_ports:
@@ -418,6 +418,15 @@ class Ranks:
         stack = process.progress.stack if process.progress is not None else ""
         stall = process.final_stall.freeze(exited.now)
         idle_seconds = process.final_stall.waited_seconds(exited.now)
+        step = None
+        if counter.step != step_counter.UNKNOWN:
+            step = counter.step
+            idle_seconds = exited.now - counter.step_at
+        if process.started_at is not None:
+            report = LastStepReported(
+                self._context.run, self._generation, step, idle_seconds, counter.saving_before, counter.saving_after
+            )
+            self._post_once(report, f"last-step-{report.run}-{report.generation}-{step}-{idle_seconds is None}")
         process.training.observe_counter(counter)
         lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
@@ -430,9 +439,7 @@ class Ranks:
             step=counter.step,
             in_first_accumulation=bool(counter.in_first_accumulation),
             queued_steps=max(0, counter.launched_step - counter.step),
-            idle_seconds=idle_seconds if counter.step == step_counter.UNKNOWN else exited.now - counter.step_at,
-            saving_before=counter.saving_before,
-            saving_after=counter.saving_after,
+            idle_seconds=idle_seconds,
         )
 
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
@@ -612,10 +619,16 @@ class Ranks:
             fault = msgspec.structs.replace(fault, node=self._nodes[fault.rank])
         report = NumericalFaultReported(self._context.run, self._generation, found.outcome, fault)
         message_id = f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
-        if message_id not in self._reported_faults:
-            self._reported_faults.add(message_id)
-            self._post(Post(report, message_id))
+        if self._post_once(report, message_id):
             self._prepare_rollback(report)
+
+    def _post_once(self, report: Event, message_id: str) -> bool:
+        """Publish a report that many ranks make. Return False if another rank of this node has already made it."""
+        if message_id in self._reported:
+            return False
+        self._reported.add(message_id)
+        self._post(Post(report, message_id))
+        return True
 
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
         """Replace the stop signal of ranks that have a suspect state with SIGKILL, so that they cannot save it."""

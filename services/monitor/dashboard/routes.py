@@ -194,4 +194,6 @@ async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
         output = await asyncio.to_thread(read_tail, directory, worker)
     if output:
         return output.decode(errors="replace")
-    return known.exit.stderr_tail if known.exit is not None else ""
+    if known.exit is None:
+        return ""
+    return known.exit.stderr_tail if known.exit.error is None else known.exit.error.traceback

@@ -75,9 +75,9 @@ MIN_FREE_BYTES = 64 << 20  # A disk with fewer free bytes is always reported, re
 def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
     """Report nodes whose disk is nearly full. If all nodes are affected, they may share a disk, so none is drained."""
     found = {name: why for name in view.status.nodes if (why := _full_soon(view, name))}
+    others = {w.node for w in view.status.members} - found.keys()
     for node, reason in found.items():
         hint = f"free up space on the log disk of {node}, or keep fewer checkpoints there"
-        others = {w.node for w in view.status.members} - found.keys()
         action = remediation.drain(view, node, hint)
         if not others:
             action = remediation.Remediation(suggestion=hint, remedy="", target="")

@@ -30,6 +30,7 @@ from reknit.events import (
     NodeHeartbeat,
     ServerHeartbeat,
     WorkerHeartbeat,
+    kind_of,
 )
 from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
 from reknit.runtime import log, msgpack_codec
@@ -47,6 +48,8 @@ from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
 
 __all__ = ["Bus", "Received"]
+
+_SELECTORS = {*AREAS, *map(kind_of, Event.__subclasses__())} - {"heartbeat"}
 
 _log = log.get("bus")
 
@@ -259,7 +262,8 @@ class Bus:
         Args:
             callback: Called on the event loop for each event, and must not block. Its exceptions are logged.
             job: Name of the job, or `*` for all jobs.
-            areas: Event categories from `events.AREAS`. None selects all except `results`, whose events are large.
+            areas: Event categories from `events.AREAS`, or single event types such as `worker.failed`. None selects all
+                categories except `results`, whose events are large.
             from_seq: Sequence number to start from. 0 delivers only new events.
             deadline: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
         """
@@ -370,7 +374,7 @@ class Bus:
         if areas is not None and not areas:
             raise UsageError("the list of event areas is empty", hint="pass None to select all areas")
         for area in areas or ():
-            if area not in AREAS or area == "heartbeat":
+            if area not in _SELECTORS:
                 known = ", ".join(name for name in AREAS if name != "heartbeat")
                 raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {known}")
         return subjects(_job(job), areas)

@@ -44,7 +44,8 @@ def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
     """Return the subject filters for a job (`*` for all) and event categories (None for all except `results`)."""
     if areas is None:
         return [f"{ROOT}.{job}.>"]
-    return [f"{root_of(area)}.{job}.{area}.>" for area in areas]
+    selectors = (selector.partition(".") for selector in areas)
+    return [f"{root_of(area)}.{job}.{area}.{name or '>'}" for area, _, name in selectors]
 
 
 class LogSubscription:

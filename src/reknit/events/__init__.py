@@ -78,6 +78,7 @@ from .job import (
     JobStopRequested,
     JobSubmitted,
     JobUnverified,
+    LastStepReported,
     Milestone,
     MilestoneReached,
     ResumeChecked,

@@ -241,6 +241,20 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     workload: Workload | None = None  # Set from `first_step` on.
 
 
+class LastStepReported(Event, frozen=True, tag="job.last_step"):
+    """Reports how far a rank had trained when it exited in restart mode.
+
+    Ranks that stop after the same step share a message ID, so the broker stores only the first of their reports.
+    """
+
+    run: str
+    generation: int  # The generation of the attempt.
+    step: int | None = None  # The number of steps that `reknit.State` has counted.
+    idle_seconds: float | None = None  # As in `worker.exited`.
+    saving_before: float = 0.0  # Seconds for which saving blocked the rank before its last step.
+    saving_after: float = 0.0  # The same after its last step.
+
+
 class JobUnverified(Event, frozen=True, tag="job.unverified"):
     """Reports that a training step committed by a single worker may be corrupt and cannot be verified.
 

@@ -61,7 +61,7 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     code: int = 0  # Exit code, or the negative signal number.
     signal: str = ""
     out_of_memory: bool = False
-    stderr_tail: str = ""
+    stderr_tail: str = ""  # In restart mode, it is set only if it may explain a failure.
     seconds_alive: float = 0.0
     last_step: int = -1  # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
     expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
@@ -70,8 +70,6 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     asked_to_leave: bool = False  # Ring mode: the worker was asked to exit, so its script may not have finished.
     idle_seconds: float | None = None
     """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its last collective."""
-    saving_before: float = 0.0  # Restart mode: seconds for which saving blocked the rank before its last step.
-    saving_after: float = 0.0  # The same after its last step.
     in_first_accumulation: bool = False  # Restart mode: the rank had accumulated gradients, but never applied any.
     queued_steps: int = 0  # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
     worked_seconds: float = 0.0  # Restart mode: the time for which the rank was training, without its setup.

@@ -42,6 +42,7 @@ from reknit.events import (
     RunEndRequested,
     RunRefused,
     RunRemembered,
+    subscriptions,
 )
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.run.exit_code import NodeEnd, exit_code
@@ -304,7 +305,9 @@ class Launch:
         bus.on_disconnect.append(lease.renew_now)
         if bus.event_log_id != entry.event_log:
             register()
-        subscription = await bus.follow(self._on_event, job=self._order.job)
+        # The launcher that runs the broker must know whether the workers of other nodes are still leaving.
+        areas = None if self._plane.ours else subscriptions.for_launcher(self._spec.mode)
+        subscription = await bus.follow(self._on_event, job=self._order.job, areas=areas)
         self._observer.live = True
         await lease.wait_for_claim()
         if is_first_run:
@@ -593,7 +596,10 @@ class Launch:
             self._notify(f"{self._stop_reason}: saving a checkpoint and stopping{rest} ({within})", False)
 
     async def _others(self, bus: Bus) -> set[str]:
-        nodes = [n.node for n in self._observer.status.nodes.values() if n.up and n.node != self._node]
+        # Only `worker.started` shows that a lost node has returned.
+        sees_returns = self._plane.ours or self._spec.mode == "ring"
+        known = (node for node in self._observer.status.nodes.values() if node.node != self._node)
+        nodes = [node.node for node in known if node.up or (node.lost and not sees_returns)]
         return await responding_nodes(bus, self._order.job, nodes) if nodes else set()
 
     # --------------------------------------------------------------------------------------------------------- end

@@ -169,8 +169,9 @@ class Observer:
         self._exceeds_grace = warning is not None
 
     def _on_drain(self, event: DrainRequested) -> None:
-        worker = self.status.workers.get(event.target)
-        if (event.target if worker is None else worker.node) == self.node:
+        # A worker's ID consists of its node's name and a number.
+        is_own_worker = event.target not in self.status.nodes and event.target.rpartition("-")[0] == self.node
+        if event.target == self.node or is_own_worker:
             self.was_removed = not (event.alert or event.replace)
 
     def _is_routine(self, event: Event, before: Status) -> bool:

@@ -21,6 +21,7 @@ from reknit.events import (
     HistoryRequest,
     JobFinished,
     JobSubmitted,
+    Mode,
     StepRanges,
     WorkerExited,
     WorkerFailed,
@@ -69,6 +70,7 @@ class Failures:
         self.finished: JobFinished | None = None
         self.nan_parameter = ""  # A trained parameter that contained NaN when a worker finished.
         self._run = ""
+        self._mode: Mode = "ring"
         self._trained: dict[tuple[str, int], WorkerFinished] = {}
 
     def observe(self, event: Event) -> None:
@@ -77,6 +79,7 @@ class Failures:
             case JobSubmitted():
                 if lifecycle.is_run_start(event, self._run, over=self.finished is not None):
                     self._run, self.finished, self.nan_parameter = event.run, None, ""
+                    self._mode = event.mode
                     self.all.clear()
                     self._trained.clear()
             case JobFinished() if lifecycle.is_run_end(event, self._run, over=self.finished is not None):
@@ -88,7 +91,8 @@ class Failures:
                 self.all.append(
                     Failure(event.worker, event.incarnation, "", event.error, event.traceback, step=event.step)
                 )
-            case WorkerExited():
+            # In restart mode, all ranks may fail in each attempt, and `worker.failed` names the cause.
+            case WorkerExited() if self._mode == "ring" or not self.all:
                 self._exited(event)
             case WorkerRefused() if event.final:
                 self.all.append(Failure(event.worker, event.incarnation, "", f"rejected: {event.reason}"))
@@ -432,10 +436,9 @@ def _reached_step(status: Status) -> int | None:
     """Return the number of completed steps, or None if it is unknown, for example because the broker was lost."""
     if status.mode == "ring":
         return max(status.committed, status.finished.step if status.finished else 0)
-    members = status.world.members if status.world is not None else ()
-    ranks = [status.workers[member.worker] for member in members if member.worker in status.workers]
+    world = status.world
     # A rank reports its last step when it exits.
-    if ranks and status.finished is None and all(rank.exit is None for rank in ranks):
+    if world is not None and world.members and status.finished is None and status.last_step_in != world.generation:
         return None
     return status.reported.step or 0
 

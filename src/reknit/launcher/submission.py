@@ -23,7 +23,7 @@ from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Listed
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
-from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested
+from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
 from reknit.run import history, lifecycle, resume
 from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.run.resume import RunRecord
@@ -97,7 +97,7 @@ class Submission:
     async def enter(self) -> Entry:
         """Wait until this node belongs to a run."""
         self._bus.on_new_log.append(self._on_new_log)
-        subscription = await self._bus.follow(self._on_event, job=self._order.job, areas=["job", "node"])
+        subscription = await self._bus.follow(self._on_event, job=self._order.job, areas=subscriptions.for_submission())
         started = time.monotonic()
         has_notified = False
         try:

@@ -8,6 +8,7 @@ from reknit.events import (
     CheckpointCommitted,
     Event,
     HistoryChanged,
+    LastStepReported,
     MilestoneReached,
     NumericalFaultReported,
     ResumeChecked,
@@ -36,6 +37,8 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
             timeline = _planned(disrupt(timeline, at), event.reason, node)
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
             timeline = _exited(disrupt(timeline, at), event, at)
+        case LastStepReported() if (event.run, event.generation) == (status.run, attempt.generation):
+            timeline = _last_step(disrupt(timeline, at), attempt, event, at)
         case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
             timeline = _failed(disrupt(timeline, at), event, attempt, at)
         case MilestoneReached() if (event.run, event.generation) == (status.run, attempt.generation):
@@ -104,31 +107,34 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
     attempt = dataclasses.replace(
         timeline.attempt, running=timeline.attempt.running - {(event.worker, event.incarnation)}
     )
-    timeline, known = dataclasses.replace(timeline, attempt=attempt), timeline.incident.last_step
+    timeline = dataclasses.replace(timeline, attempt=attempt)
     if not event.expected and timeline.incident.kind not in {"rollback", *FAILURES}:
         # `worker.failed` will name the root cause.
         timeline = timeline.amend(kind="failure", cause=f"{event.worker} has exited", node=event.node)
-    if event.idle_seconds is not None and (known is None or event.last_step > known):
-        timeline = _last_step(timeline, attempt, event, at - event.idle_seconds)
     # The ranks of a job that has completed or stopped are not replaced.
     if not attempt.running and timeline.incident.kind != "end":
         timeline = timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
     return timeline
 
 
-def _last_step(timeline: Timeline, attempt: Attempt, event: WorkerExited, at: float) -> Timeline:
+def _last_step(timeline: Timeline, attempt: Attempt, event: LastStepReported, reported_at: float) -> Timeline:
     """Record when training stopped, and derive the duration of a normal step from the attempt that has ended."""
+    step = event.step or 0
+    known = timeline.incident.last_step
+    if event.idle_seconds is None or (known is not None and step <= known):
+        return timeline
+    at = reported_at - event.idle_seconds
     offset = attempt.saving_in_recovery
     timeline = timeline.amend(
         start=at,
-        last_step=event.last_step if event.last_step >= 0 else None,
+        last_step=event.step,
         saving_before=0.0 if offset is None else max(0.0, event.saving_before - offset),
         saving_after=event.saving_after,
     )
     recovery = timeline.incidents[-2]
-    if attempt.first_step is None or recovery.first_step_at is None or event.last_step <= attempt.first_step:
+    if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
-    seconds = max(0.0, at - recovery.first_step_at - event.saving_before) / (event.last_step - attempt.first_step)
+    seconds = max(0.0, at - recovery.first_step_at - event.saving_before) / (step - attempt.first_step)
     return dataclasses.replace(timeline.amend(-2, step_seconds=recovery.step_seconds or seconds), step_seconds=seconds)
 
 

@@ -31,7 +31,7 @@ _EVENTS = {
         "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
         "job": "restart history_changed history_refused "
         "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked "
-        "loss_spikes numerical_fault usable_sizes",
+        "last_step loss_spikes numerical_fault usable_sizes",
         "monitor": "silenced",
         "node": "joined ready resizing prepared unhealthy left",
         "reduction": "joined left selected",  # Reduction servers have this role too.

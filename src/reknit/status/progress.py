@@ -10,11 +10,11 @@ import msgspec
 from reknit.events import (
     CheckpointCommitted,
     Event,
+    LastStepReported,
     LoggedValue,
     MilestoneReached,
     NodeProgress,
     StepsCommitted,
-    WorkerExited,
     WorldChanged,
     merge_metrics,
 )
@@ -34,7 +34,7 @@ def with_event(status: Status, event: Event) -> Status:
             return status
         case MilestoneReached(milestone="restore") if event.run == status.run:
             changes = {"step": event.step}  # Only a restore can decrease the step.
-        case CheckpointCommitted(step=step) | WorkerExited(last_step=step) if step >= 0:
+        case CheckpointCommitted(step=step) | LastStepReported(step=int(step)) if step >= 0:
             changes = {"step": max(known.step or 0, step)}
         case WorldChanged() if event is status.world:
             changes = {"step_seconds": None, "collective_rate": None}

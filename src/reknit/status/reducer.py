@@ -30,6 +30,7 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    LastStepReported,
     LossSpikesChanged,
     Member,
     MilestoneReached,
@@ -179,6 +180,8 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case MilestoneReached(milestone="restore") if event.run == status.run:
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
             return change(status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes)
+        case LastStepReported() if event.run == status.run:
+            return change(status, last_step_in=max(event.generation, status.last_step_in or 0))
         case LossSpikesChanged() if event.run == status.run:
             return change(status, loss_spikes=event.spikes)
         case RingRecovered():
@@ -359,8 +362,6 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
         known = Worker(name, incarnation, since=now)
     if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
         status = dataclasses.replace(status, terms=event.terms)
-    members = status.world.members if status.world is not None else ()
-    role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), "")
     if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
         return status  # The worker registered again after reconnecting to the broker.
     worker = _update_worker(known, event)
@@ -368,7 +369,9 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
         status = mark_node_found(status, event.node)
     if isinstance(event, WorkerExited):
         status = count_exit(status, known, event)
-    if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and role:
+    if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and status.world is not None:
+        members = status.world.members
+        role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), worker.state)
         worker = dataclasses.replace(worker, state=role)
     if isinstance(event, WorkerRegistered) and status.has_state_source:
         worker = dataclasses.replace(worker, state="syncing")
@@ -521,10 +524,11 @@ def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *
 
     With `revive`, workers that were considered lost are also updated.
     """
-    workers = {
-        name: dataclasses.replace(worker, state=state, note=notes[name, worker.incarnation])
-        if (name, worker.incarnation) in notes and (worker.state not in GONE or (revive and worker.exit is None))
-        else worker
-        for name, worker in status.workers.items()
-    }
+    workers = dict(status.workers)
+    for (name, incarnation), note in notes.items():
+        worker = workers.get(name)
+        if worker is None or worker.incarnation != incarnation:
+            continue
+        if worker.state not in GONE or (revive and worker.exit is None):
+            workers[name] = dataclasses.replace(worker, state=state, note=note)
     return dataclasses.replace(status, workers=workers)

@@ -174,6 +174,7 @@ class Status:
     mode: Mode = "ring"
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
+    last_step_in: int | None = None  # Restart mode: the latest generation in which a rank has reported its last step.
     history: History = dataclasses.field(default_factory=History)
     resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
     resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.

@@ -17,6 +17,7 @@ from reknit.events import (
     HistoryRequest,
     JobFinished,
     JobSubmitted,
+    LastStepReported,
     Member,
     MilestoneReached,
     NumericalFault,
@@ -28,6 +29,8 @@ from reknit.events import (
     WorkerFailed,
     WorkerStarted,
     WorldChanged,
+    kind_of,
+    subscriptions,
 )
 from reknit.launcher.outcome import goodput_line
 from reknit.report import reducer
@@ -44,6 +47,8 @@ class Job:
 
     def __init__(self, mode: str = "restart") -> None:
         self.status, self.timeline, self.mode = Status("j"), Timeline(), mode
+        self.launcher_status = Status("j")
+        self.launcher_timeline = Timeline()
         self.generation = self.incarnation = 0
         self.submit(0, "first")
 
@@ -51,6 +56,9 @@ class Job:
         for event in events:
             self.status = apply_event(self.status, event, time)
             self.timeline = reducer.apply_event(self.timeline, event, self.status, 1000 + time)
+            if {kind_of(event), kind_of(event).partition(".")[0]} & set(subscriptions.for_launcher(self.mode)):
+                status = self.launcher_status = apply_event(self.launcher_status, event, time)
+                self.launcher_timeline = reducer.apply_event(self.launcher_timeline, event, status, 1000 + time)
 
     def submit(self, time: float, run: str, **fields: Any) -> None:
         self.run = run
@@ -65,6 +73,8 @@ class Job:
         self.generation += 1
         members = tuple(Member(worker=n, incarnation=self.incarnation, node=n, pid=1, address="h:1") for n in nodes)
         status = "running" if nodes else "paused"
+        if nodes:
+            self.attempt = self.generation
         self.at(time, WorldChanged(self.generation, self.run, status, members, mode=self.mode, **fields))
 
     def start(self, time: float, **milestones: tuple[float, int]) -> None:
@@ -75,6 +85,8 @@ class Job:
             self.at(at, MilestoneReached(self.run, self.generation, name, step, repeated))
 
     def exit(self, time: float, node: str, step: int = -1, idle: float | None = None, **fields: Any) -> None:
+        saving = fields.pop("saving_before", 0), fields.pop("saving_after", 0)
+        self.at(time, LastStepReported(self.run, self.attempt, None if step < 0 else step, idle, *saving))
         self.at(time, WorkerExited(node, self.incarnation, node, 1, last_step=step, idle_seconds=idle, **fields))
 
     def fail(self, time: float, node: str, **fields: Any) -> None:
@@ -88,6 +100,9 @@ class Job:
     def report(self, now: float | None = None) -> dict[str, Any]:
         report = summarize(self.timeline, self.status, None if now is None else 1000 + now)
         assert sum(phase["seconds"] or 0 for phase in report["phases"]) == pytest.approx(report["wall_seconds"])
+        # A launcher receives only some of the events, but must print the same goodput.
+        printed = summarize(self.launcher_timeline, self.launcher_status, None if now is None else 1000 + now)
+        assert printed["goodput"] == pytest.approx(report["goodput"])
         return report
 
 

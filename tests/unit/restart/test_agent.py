@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from reknit.events import AgentLeft, NodeReady, NodeUnhealthy, WorkerFailed, WorldChanged
+from reknit.events import AgentLeft, NodeReady, NodeUnhealthy, RankError, WorkerExited, WorkerFailed, WorldChanged
 from reknit.worker.agent.decision.health import RETRY_SECONDS
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
 from reknit.worker.agent.decision.state import Blocked, CheckHealth, End, Fork, Health, HealthChecked, Kill, Signaled
@@ -168,3 +168,23 @@ def test_idle_node_announces_itself_again_when_it_was_declared_lost() -> None:
     node.exit(1)
     node.fork()
     assert len(node.all(NodeReady)) == 2
+
+
+@pytest.mark.parametrize(
+    ("is_stopped", "code", "error", "has_output"),
+    [
+        (False, 1, None, True),
+        (False, 1, RankError(summary="ValueError", traceback="Traceback", origin="train.py:1"), False),
+        (False, 0, None, False),
+        (True, -signal.SIGTERM, None, False),
+        (True, -signal.SIGABRT, None, True),
+    ],
+)
+def test_exit_has_output_only_when_it_may_explain_a_failure(
+    is_stopped: bool, code: int, error: RankError | None, has_output: bool
+) -> None:
+    node = start(idle_node())
+    if is_stopped:
+        pause(node, planned=False)
+    node.exit(0, code, error=error, stderr_tail="output")
+    assert bool(node.last(WorkerExited).stderr_tail) == has_output

@@ -7,6 +7,7 @@ new idle processes.
 
 from __future__ import annotations
 
+import signal
 from dataclasses import replace
 
 import msgspec
@@ -103,6 +104,9 @@ def on_exit(state: State, exited: Exited) -> Decision:
     if exited.code == 0:
         # The exit remains expected, so the other ranks finish the script before this error fails the job.
         error = None if requested else _unsaved_result_error(exited)
+    is_expected = requested or exited.code == 0
+    # NCCL's watchdog may abort a rank that is already being stopped, and reports its timeout only on stderr.
+    needs_output = error is None and (not is_expected or exited.code == -signal.SIGABRT)
     event = WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,
@@ -111,17 +115,15 @@ def on_exit(state: State, exited: Exited) -> Decision:
         code=exited.code,
         signal=signal_name(exited.code),
         out_of_memory=exited.out_of_memory,
-        stderr_tail=exited.stderr_tail,
+        stderr_tail=exited.stderr_tail if needs_output else "",
         seconds_alive=exited.now - record.forked_at,
         last_step=exited.step,
         in_first_accumulation=exited.in_first_accumulation,
         queued_steps=exited.queued_steps,
-        expected=requested or exited.code == 0,
+        expected=is_expected,
         log=exited.log,
         error=error,
         idle_seconds=exited.idle_seconds,
-        saving_before=exited.saving_before,
-        saving_after=exited.saving_after,
         worked_seconds=exited.worked_seconds,
         stall=exited.stall,
     )

@@ -303,9 +303,7 @@ class Exited:
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
-    idle_seconds: float | None = None  # This field and the next six are those of `WorkerExited`.
-    saving_before: float = 0.0
-    saving_after: float = 0.0
+    idle_seconds: float | None = None  # This field and the next four are those of `WorkerExited`.
     in_first_accumulation: bool = False
     queued_steps: int = 0
     worked_seconds: float = 0.0

@@ -19,6 +19,7 @@ from reknit.events import (
     WorkerRefused,
     WorldChanged,
     heartbeats,
+    subscriptions,
 )
 from reknit.runtime.errors import RefusedByJob
 from reknit.worker.process.current_session import BROKER_TIMEOUT
@@ -35,7 +36,7 @@ from .checkpointing import Checkpointer
 from .fault_injection import FaultInjector
 from .registration import Registration
 
-_SUBSCRIBED_AREAS = ("world", "shards", "checkpoint", "job", "node", "worker")
+_SUBSCRIBED_AREAS = subscriptions.for_ring_worker()
 
 
 class JobEventListener:

@@ -13,7 +13,7 @@ from reknit.events import (
     Event,
     JobFinished,
     JobSubmitted,
-    WorkerExited,
+    LastStepReported,
 )
 from reknit.launcher.outcome import Failures, RunSummary, final_summary, unsaved
 from reknit.launcher.progress import grace_warning, line_of
@@ -122,7 +122,7 @@ def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
     ],
 )
 def test_summary_counts_the_unsaved_steps(mode: str, events: tuple[Event, ...], expected: str) -> None:
-    exited = WorkerExited(worker="w0", incarnation=1, node="n", pid=1, code=0, last_step=50)
+    exited = LastStepReported("r", 1, 50)
     found = Status("j")
     for event in (JobSubmitted(run="r", script="t.py", mode=mode), *events, exited, finished(50, "stopped")):
         found = apply_event(found, event, 0.0)

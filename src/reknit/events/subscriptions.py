@@ -1,0 +1,63 @@
+"""The events to which the processes on each node subscribe. See docs/design/restart-mode.md.
+
+If every node received an event that every worker publishes, the traffic would grow with the product of their numbers.
+Each function returns the `areas` argument of `Bus.follow`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from . import AREAS, kind_of
+from .checkpoint import CheckpointDeleted, CheckpointFailed
+from .common import Event, Mode
+from .node import NodePrepared, NodeReady, NodeResizing
+from .ring import RingLinked
+from .subjects import ROOT, root_of
+from .worker import (
+    WorkerCaughtUp,
+    WorkerDying,
+    WorkerExited,
+    WorkerFailed,
+    WorkerLeaving,
+    WorkerRegistered,
+    WorkerStarted,
+    WorkerStuck,
+)
+
+_RESTART_REPORTS = (WorkerStarted, WorkerLeaving, WorkerStuck, WorkerExited, NodeReady, NodeResizing, NodePrepared)
+"""The events that each rank or node reports in restart mode. Other nodes need only the resulting decisions."""
+
+
+def for_agent(mode: Mode) -> list[str]:
+    """Return the events that an agent needs."""
+    reports = (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited) if mode == "ring" else _RESTART_REPORTS
+    areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
+    return _without(areas, {*reports, CheckpointFailed, CheckpointDeleted})
+
+
+def for_launcher(mode: Mode) -> list[str]:
+    """Return the events that a launcher needs if its broker runs elsewhere."""
+    areas = (area for area in AREAS if area != "heartbeat" and root_of(area) == ROOT)
+    return _without(areas, {RingLinked} if mode == "ring" else _RESTART_REPORTS)
+
+
+def for_submission() -> list[str]:
+    """Return the events that a launcher needs in order to request or join a run."""
+    return _without(("job", "node"), _RESTART_REPORTS)
+
+
+def for_ring_worker() -> list[str]:
+    """Return the events that a worker needs in ring mode."""
+    areas = ("world", "shards", "checkpoint", "job", "node", "worker")
+    return _without(areas, {WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed})
+
+
+def _without(areas: Iterable[str], excluded: Collection[type[Event]]) -> list[str]:
+    """Replace each area that has an excluded event type with the names of its other types."""
+    selected = []
+    for area in areas:
+        kinds = [kind for kind in Event.__subclasses__() if kind_of(kind).startswith(f"{area}.")]
+        wanted = [kind_of(kind) for kind in kinds if kind not in excluded]
+        selected += [area] if len(wanted) == len(kinds) else wanted
+    return selected
