@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import torch
 
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import (
     Manifest,
@@ -18,7 +19,6 @@ from reknit.checkpoint.manifest import (
     directory_name,
     file_numbers,
     list_manifests,
-    verify,
     write_manifest,
 )
 from reknit.checkpoint.tensor_layout import chunk_count
@@ -28,7 +28,7 @@ from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.ring.training.tracked import Tracked
 from reknit.worker.state.checkpoints.committer import Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
-from reknit.worker.state.checkpoints.writer import Writer
+from reknit.worker.state.checkpoints.writer import Writer, flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 from support.timeouts import TIMEOUT
 from support.worker.flat_state import copy_out, describe
@@ -84,8 +84,8 @@ def write_files(
     copied = snapshot(step, tracked=tracked)
     files: list[StoredFile] = []
     for worker, part in assign(file_numbers(chunk_count(copied.layout.total, chunk_bytes)), workers).items():
-        writer = Writer(worker, job=JOB, checkpoint_dir=root, chunk_bytes=chunk_bytes, threads=1)
-        written = list(writer.write(copied, checkpoint, part))
+        writer = Writer(worker, job=JOB, checkpoint_dir=root, threads=1)
+        written = list(writer.write(directory_name(step, checkpoint), flat_files(copied, part, chunk_bytes), {}))
         files += written
         if writer.uploads is not None:
             directory = writer.root / directory_name(step, checkpoint)
@@ -108,7 +108,6 @@ class Saver(Committer):
             endpoint=Endpoint(url=""), job=JOB, run=RUN, node=name, checkpoint_dir=str(root), **settings
         )
         super().__init__(name, context, announce=self.events.append)
-        self.writer.chunk_bytes = CHUNK
 
     def save(self, step: int, writers: Sequence[str] = (), *, generation: int = 1, **fields: Any) -> PendingCheckpoint:
         """Start a checkpoint, by default as its only writer."""
@@ -120,7 +119,7 @@ class Saver(Committer):
             step=step,
             generation=generation,
             writers=writers,
-            shares=[Share(copied, files, lambda: True)],
+            shares=[Share(flat_files(copied, files, CHUNK), lambda: True)],
             **fields,
         )
         self.start(pending)

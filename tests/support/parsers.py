@@ -38,7 +38,7 @@ if __name__ == "__main__":
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
     from reknit.bus import jetstream
     from reknit.bus.envelope import decode_event
-    from reknit.checkpoint import manifest, restore
+    from reknit.checkpoint import chunks, manifest, restore
     from reknit.checkpoint.formats import state_dicts, weight_files
     from reknit.checkpoint.tensor_layout import Index
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
@@ -218,19 +218,25 @@ for url, response in {
 
 TRACKED = Tracked(model=torch.nn.BatchNorm1d(2))
 LAYOUT = serialization.capture(TRACKED).layout
-CHUNK = json.dumps({"flat": {"data_offsets": [0, LAYOUT.total]}}).encode()
-INDEX = Index(layout=LAYOUT, chunk_bytes=1 << 62).encode()
-(DIRECTORY / "step-00000001-c").mkdir()
+INDEX = Index(layout=LAYOUT).encode()
+CHUNK = DIRECTORY / "step-00000001-c" / manifest.chunk_file(0, "w")
+CHUNK.parent.mkdir()
+DESCRIPTION = msgspec.msgpack.encode({"tensors": [["w", "uint8", [1], "cpu", 1]], "items": {}})
+DATA = memoryview(DESCRIPTION.ljust(LAYOUT.total))
+CHUNK_HASH = chunks.write_chunk(CHUNK, DATA, [], lambda _size: None, direct=False)
+PART = {
+    "slices": [[0, 0, len(DATA), 0]],
+    "size": len(DATA),
+    "description_size": len(DESCRIPTION),
+    "description_digest": xxhash.xxh3_64_intdigest(DESCRIPTION),
+}
 
 
-def checkpoint(index: bytes = INDEX, header: bytes = CHUNK) -> restore.Restored:
-    stored = []
-    for number, data in enumerate((index, struct.pack("<Q", len(header)) + header + bytes(LAYOUT.total)), -1):
-        name = file(f"step-00000001-c/{manifest.chunk_file(number, 'w')}", data).name
-        stored.append(
-            manifest.StoredFile(number=number, file=name, bytes=len(data), hash=xxhash.xxh3_128_hexdigest(data))
-        )
-    about = manifest.Manifest(checkpoint="c", number=1, job="j", run="r", step=1, index=stored[0], chunks=(stored[1],))
+def checkpoint(index: bytes = INDEX, *, has_parts: bool = False) -> restore.Restored:
+    stored = manifest.StoredFile(manifest.INDEX_NUMBER, len(index), xxhash.xxh3_128_hexdigest(index), "w")
+    file(f"step-00000001-c/{stored.file}", index)
+    chunk = manifest.StoredFile(0, chunks.file_size(len(DATA)), CHUNK_HASH, "w")
+    about = manifest.Manifest("c", 1, "j", "r", 1, stored, (chunk,), has_parts=has_parts)
     return restore.read_checkpoint(file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent)
 
 
@@ -266,7 +272,7 @@ def weights_index(data: bytes) -> None:
 
 add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
-add("chunk", lambda data: checkpoint(header=data), CHUNK)
+add("parts", lambda data: checkpoint(data, has_parts=True), msgspec.msgpack.encode([PART]))
 add("skeleton", skeleton, LAYOUT.skeleton)
 add("state", state, LAYOUT.skeleton, raises=MALFORMED)  # A script's own load_state_dict may raise these errors too.
 add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')

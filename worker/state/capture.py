@@ -11,13 +11,13 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 
 from . import deepspeed_items, devices, module_extras, optimizers, random_state
-from .description import Description, StoredTensor
 from .dtensors import is_dtensor, local, shard_offset
 from .items import Items, accessors, is_generator, needs_object
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from reknit.checkpoint.description import LOOPS
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import StepRanges
@@ -39,7 +40,6 @@ from .ddp.bucket_order import BucketOrders
 from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
 from .deferred_sigterm import DeferredSigterm
-from .description import LOOPS
 from .device_queue import DeviceQueue
 from .epoch_restriction import EpochRestriction
 from .group import Group

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from .description import StoredTensor
+from reknit.checkpoint.description import StoredTensor
 
 
 def offset(device: torch.device, accelerator: torch.device | None) -> int:

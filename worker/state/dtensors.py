@@ -8,10 +8,9 @@ from typing import Any
 
 import torch
 
+from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime.errors import StateError
-
-from .description import StoredTensor
 
 _Region = tuple[slice, ...]
 _Block = tuple[tuple[int, ...], tuple[int, ...]]

@@ -14,12 +14,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from reknit.checkpoint.chunks import verify_file
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.history_file import change_path, read_changes
 from reknit.checkpoint.latest import candidates, rollback_target, run_of_listed
 from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.local_cache import fetch_file, list_checkpoints
-from reknit.checkpoint.manifest import Manifest, check_file, directory_name, hash_file
+from reknit.checkpoint.manifest import Manifest, directory_name
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.record_file import write_record
 from reknit.checkpoint.run_record import RunRecords
@@ -172,7 +173,7 @@ class HistoryRequests:
         path = self._directory / directory_name(target.step, target.checkpoint)
         source = CheckpointSource(path)
         for stored in source.manifest.files[self._group.rank :: self._group.size]:
-            check_file(path.name, stored, *self._retrying(functools.partial(hash_file, fetch_file(path, stored))))
+            verify_file(fetch_file(path, stored), stored, self._retrying)
         with closing(SavedState(source, self._group.rank, self._group.size)) as saved:
             saved.check_world_size()
 

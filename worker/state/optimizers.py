@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from reknit.checkpoint.formats.skeleton import SavedOptimizer
+from reknit.checkpoint.skeleton import SavedOptimizer
 
 from . import deepspeed_items
 

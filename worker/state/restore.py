@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import (
     Encoder,
     decode,
@@ -41,7 +42,6 @@ from . import (
 )
 from .capture import identity
 from .ddp.optional_wrapper import with_saved_names
-from .description import Description, StoredTensor
 from .group import report
 from .held_modules import HeldModules
 from .items import Items, accessors

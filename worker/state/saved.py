@@ -15,6 +15,7 @@ import numpy as np
 import torch
 import xxhash
 
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import CheckpointError, StateError
@@ -22,7 +23,6 @@ from reknit.runtime.large_buffers import Buffer
 
 from . import dtensors
 from .checksums import device_checksums
-from .description import Description, StoredTensor
 from .snapshots.parts import Part, locate, loss_history_of
 
 _READ_THREADS = 4

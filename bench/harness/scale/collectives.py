@@ -26,10 +26,10 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch.nn.parallel import DistributedDataParallel
 
+from reknit.checkpoint.description import StoredTensor
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.runtime import memfd
 from reknit.worker.process.agent_channel import Attached
-from reknit.worker.state.description import StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
 from reknit.worker.state.numerics.guard import NumericalGuard

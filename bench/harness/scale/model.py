@@ -6,10 +6,11 @@ import math
 
 import xxhash
 
+from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 from reknit.runtime import msgpack_codec
-from reknit.worker.state.description import Description, StoredTensor
-from reknit.worker.state.snapshots.parts import Part, Slice
+from reknit.worker.state.snapshots.parts import Part
 
 LAYERS = 80
 _LAYER = [(8192, 8192)] * 2 + [(1024, 8192)] * 2 + [(28672, 8192)] * 2 + [(8192, 28672)] + [(8192,)] * 2

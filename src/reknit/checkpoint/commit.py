@@ -98,7 +98,7 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
 
     Without this check, a run would resume from the older checkpoint, because checkpoints are ordered by commit time.
     """
-    if draft.after_failure and draft.parts:
+    if draft.after_failure and draft.has_parts:
         return  # If the code after a loop has failed in restart mode, the next run must repeat the last iteration.
     for other in committed:
         if other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):

@@ -28,13 +28,12 @@ from reknit.config.home import Home
 from reknit.runtime.atomic_file import DurableFile, make_directory
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 
+from .chunks import verify_file
 from .manifest import (
     MANIFEST,
     Listed,
     Manifest,
     StoredFile,
-    check_file,
-    hash_file,
     list_manifests,
     parse_directory,
     read_manifest,
@@ -42,13 +41,14 @@ from .manifest import (
     run_of,
     write_manifest,
 )
-from .object_store import RETRY_TIMEOUT, storage_path
+from .object_store import RETRY_TIMEOUT, ObjectPath, storage_path
 from .storage import StoragePath, is_address
 
 NOT_UPLOADED = "not-uploaded"
 HIGHEST_NUMBER_FILE = "newest"
 PRIVATE = 0o700  # The same permissions as a job's directory in the state directory.
 CONCURRENT_TRANSFERS = 4  # Maximum number of concurrent uploads or downloads.
+_DOWNLOAD_BYTES = 17 * 1024 * 1024  # The size of a request. A chunk of the minimum size needs only one.
 
 
 def local_directory(checkpoint_dir: Path | str) -> Path:
@@ -59,6 +59,11 @@ def local_directory(checkpoint_dir: Path | str) -> Path:
     text = text.rstrip("/")
     name = f"{re.sub(r'[^A-Za-z0-9.]+', '-', text)[:80]}-{xxhash.xxh3_64_hexdigest(text.encode())[:8]}"
     return Home.at(os.environ.get("REKNIT_HOME", "")).root / "copies" / name
+
+
+def cached_directory(path: StoragePath) -> Path:
+    """Return the directory in the local cache for a checkpoint in an object store."""
+    return local_directory(str(path.parent.parent)) / path.parent.name / path.name
 
 
 def list_checkpoints(checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT) -> list[Listed]:
@@ -105,7 +110,7 @@ def fetch(path: StoragePath) -> Path:
     if isinstance(path, Path):
         return path
     manifest = read_manifest(path)
-    local = local_directory(str(path.parent.parent)) / path.parent.name / path.name
+    local = cached_directory(path)
     try:
         make_directory(local, PRIVATE)
         with ThreadPoolExecutor(CONCURRENT_TRANSFERS) as pool:
@@ -121,7 +126,7 @@ def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
     """Like `fetch`, but download only one file of a checkpoint, and return its local path."""
     if isinstance(path, Path):
         return path / stored.file
-    local = local_directory(str(path.parent.parent)) / path.parent.name / path.name
+    local = cached_directory(path)
     try:
         make_directory(local, PRIVATE)
         _fetch_file(path, local, stored)
@@ -131,18 +136,18 @@ def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
 
 
 def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
-    try:
-        if hash_file(local / stored.file) == (stored.bytes, stored.hash):
-            return
-    except FileNotFoundError:
-        pass
-    try:
-        data = (path / stored.file).read_bytes()
-    except FileNotFoundError as error:
-        raise CheckpointError(f"{path.name}/{stored.file} is missing from {path.parent.parent}") from error
-    check_file(path.name, stored, len(data), xxhash.xxh3_128_hexdigest(data))
+    with contextlib.suppress(CheckpointError):
+        verify_file(local / stored.file, stored)
+        return
+    assert isinstance(path, ObjectPath)
+    remote = path / stored.file
     with DurableFile(local / stored.file) as file:
-        file.write(data)
+        try:
+            while data := remote.read_range(file.written, _DOWNLOAD_BYTES):
+                file.write(data)
+        except FileNotFoundError as error:
+            raise CheckpointError(f"{path.name}/{stored.file} is missing from {path.parent.parent}") from error
+        verify_file(file.temp, stored)
 
 
 def commit_locally(address: str, draft: Manifest) -> None:
@@ -212,5 +217,5 @@ def describe_location(listed: Listed) -> str:
     path = listed.path
     if isinstance(path, Path):
         return "local only" if (path / NOT_UPLOADED).exists() else "disk"
-    copy = local_directory(str(path.parent.parent)) / path.parent.name / path.name / MANIFEST
+    copy = cached_directory(path) / MANIFEST
     return "uploaded and cached" if copy.exists() else "uploaded"

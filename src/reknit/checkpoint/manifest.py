@@ -1,8 +1,8 @@
 """The checkpoint format: a directory whose `manifest.json`, written last, lists every file with its size and hash.
 
     <checkpoint_dir>/<job>/step-00000120-<id>/
-        chunk-00000-<worker>.safetensors …      chunks of the flat state buffer, written by the workers
-        index-<worker>.msgpack                  `tensor_layout.Index`, written by the owner of chunk 0
+        chunk-00000-<worker>.safetensors …      the data, written by the workers; see `chunks`
+        index-<worker>.msgpack                  `tensor_layout.Index`, or in restart mode the header of each part
         manifest.json                           {"hash": …, "manifest": …}; writing it commits the checkpoint
         pinned                                  optional empty file that exempts the checkpoint from retention
         step-record                             optional digests of the following steps; see `step_record`
@@ -33,7 +33,7 @@ from reknit.sampling.sample_order import known_schedule
 from .history_file import RUN_RECORDS, read_changes
 from .storage import StoragePath, exists, find_unlisted, is_outage
 
-FORMAT = 2  # Increase this whenever the code can no longer read existing checkpoints.
+FORMAT = 3  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
@@ -41,14 +41,18 @@ _DIRECTORY = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)")
 
 
-class StoredFile(Part, frozen=True):
-    """One file of a checkpoint."""
+class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One file of a checkpoint. It is stored as an array, because a manifest may list thousands of files."""
 
     number: int  # Chunk number, or `INDEX_NUMBER` for the index.
-    file: str  # File name within the checkpoint directory.
     bytes: int  # File size.
-    hash: str  # Hexadecimal XXH3-128 hash of the file.
-    worker: str = ""  # The worker that wrote the file.
+    hash: str  # Hexadecimal XXH3-128 hash of the index, or of the header and block hashes of a chunk.
+    worker: str  # The worker that wrote the file.
+
+    @property
+    def file(self) -> str:
+        """The file name within the checkpoint's directory."""
+        return chunk_file(self.number, self.worker)
 
 
 class BestCheckpoint(msgspec.Struct, frozen=True):
@@ -89,8 +93,7 @@ class Manifest(Part, frozen=True):
     """The value of the `--keep-best` metric, if this exact state was evaluated."""
     steps_before_spikes: tuple[int, ...] = ()  # Retention keeps the latest checkpoint up to each of these steps.
     normal_loss_step: int | None = None  # The same for the last normal loss, which a spike may yet follow.
-    parts: str = ""
-    """Restart mode: where each rank's data is, as JSON. A rank then need not read the index, which is large."""
+    has_parts: bool = False  # True in restart mode, whose data is the concatenation of the ranks' parts.
     after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
     requires: tuple[str, ...] = ()
     """The directories of the earlier trainings' final checkpoints, which a resume from this checkpoint also reads."""
@@ -148,7 +151,7 @@ def draft_manifest(
     measured: Mapping[str, float] | None = None,
     steps_before_spikes: Iterable[int] = (),
     normal_loss_step: int | None = None,
-    parts: str = "",
+    has_parts: bool = False,
     after_failure: bool = False,
     requires: Iterable[str] = (),
     earlier_runs: Iterable[str] = (),
@@ -183,7 +186,7 @@ def draft_manifest(
         measured=measured or {},
         steps_before_spikes=tuple(steps_before_spikes),
         normal_loss_step=normal_loss_step,
-        parts=parts,
+        has_parts=has_parts,
         after_failure=after_failure,
         requires=tuple(requires),
         regular_ancestor=regular_ancestor,
@@ -489,21 +492,3 @@ def check_file(directory: str, stored: StoredFile, length: int, found: str) -> N
         raise CheckpointError(f"{name} has {length} bytes, expected {stored.bytes}")
     if found != stored.hash:
         raise CheckpointError(f"{name} is damaged: its hash is {found}, expected {stored.hash}")
-
-
-def verify(path: Path) -> Manifest:
-    """Verify every file of a checkpoint against its manifest, and return the manifest.
-
-    Raises:
-        CheckpointError: For the first file that is missing or has the wrong size or hash.
-    """
-    manifest = read_manifest(path)
-    for stored in manifest.files:
-        try:
-            length, found = hash_file(path / stored.file)
-        except OSError as error:
-            raise CheckpointError(
-                f"failed to read the checkpoint file {path.name}/{stored.file}: {error.strerror}"
-            ) from error
-        check_file(path.name, stored, length, found)
-    return manifest

@@ -126,6 +126,13 @@ class ObjectPath:
         """Download the object at this path and return its contents."""
         return bytes(self._call("cat_file", self._path))
 
+    def read_range(self, start: int, size: int) -> bytes:
+        """Download a byte range of the object. The result is shorter if the object ends earlier."""
+        end = min(start + size, self.stat().st_size)  # The store's error for an invalid range would be retried.
+        if start >= end:
+            return b""
+        return bytes(self._call("cat_file", self._path, start=start, end=end))
+
     def write_bytes(self, data: bytes, /) -> int:
         """Upload `data` to this path atomically. The object is durable when this method returns."""
         self._call("pipe_file", self._path, data)

@@ -1,24 +1,30 @@
-"""Reads a checkpoint into memory and verifies each of its files."""
+"""Reads the whole state in a checkpoint of either mode as one flat buffer, and verifies it."""
 
 from __future__ import annotations
 
 import dataclasses
-import json
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import xxhash
 
-from reknit.runtime.errors import MALFORMED, CheckpointError, ReknitError
+from reknit.runtime import msgpack_codec
+from reknit.runtime.errors import CheckpointError, StateError, WireError, parsing
 
+from .chunks import BLOCK_BYTES
+from .description import Description
 from .latest import read_latest
-from .manifest import Manifest, StoredFile, check_file, read_manifest
+from .manifest import Manifest
+from .part_layout import Segments, StoredPart, build_layout
 from .storage import StoragePath
-from .tensor_layout import Entry, Index, Layout
+from .stored_data import StoredData
+from .tensor_layout import Entry, Index, Layout, aligned, split_range
 
-_CONCURRENT_READS = 4  # Files read concurrently, so that hashing overlaps with I/O.
+_CONCURRENT_READS = 4  # Hashing then overlaps with I/O.
+_READ_BYTES = 8 * BLOCK_BYTES  # The amount that one thread reads consecutively.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,51 +37,91 @@ class Restored:
     script: bytes = b""  # The position in a stream.
 
 
+class CheckpointReader:
+    """Reads any tensor of a checkpoint. The constructor reads or derives the index, but reads no tensor data.
+
+    Raises:
+        CheckpointError: If a file is missing or damaged.
+    """
+
+    def __init__(self, path: StoragePath) -> None:
+        self._data = StoredData(path)
+        self._segments: Segments | None = None
+        self.manifest = self._data.manifest
+        encoded = self._data.read_index_file()
+        try:
+            self.index = self._derive_index(encoded) if self.manifest.has_parts else Index.decode(encoded)
+        except (StateError, WireError) as error:
+            name = f"{path.name}/{self.manifest.index.file}"
+            raise CheckpointError(f"invalid checkpoint index {name}: {error}") from error
+        if not 0 <= self.index.layout.total <= self._data.size:
+            raise CheckpointError(
+                f"{path.name}: the index declares {self.index.layout.total} bytes, which does not match the size of "
+                "the chunks"
+            )
+
+    def read(self, offset: int, target: memoryview) -> None:
+        """Fill `target` with verified bytes of the flat buffer that the index describes."""
+        if self._segments is None:
+            self._data.read(offset, target)
+            return
+        for number, within, piece in split_range(self._segments.bounds, offset, target):
+            self._data.read(self._segments.stored_at[number] + within, piece)
+
+    @parsing("the index of the checkpoint")
+    def _derive_index(self, encoded: bytes) -> Index:
+        parts: list[StoredPart] = msgpack_codec.decode(encoded, list[StoredPart])
+        starts = [0, *itertools.accumulate(part.size for part in parts)]
+
+        def read_description(rank: int) -> memoryview:
+            part = parts[rank]
+            data = memoryview(bytearray(min(part.description_size, self._data.size)))
+            self._data.read_unverified(starts[rank] + part.description_offset, data, download=False)
+            if xxhash.xxh3_64_intdigest(data) != part.description_digest:
+                self._data.read(starts[rank] + part.description_offset, data)  # Its error names the file.
+                raise CheckpointError(f"{self._data.path.name}: the metadata of rank {rank} is damaged")
+            return data
+
+        def decode(data: memoryview) -> Description:
+            return msgpack_codec.decode(data, Description)
+
+        first = decode(read_description(0))
+        is_replicated = not first.has_shards and len({part.replicated_digest for part in parts}) == 1
+        others = () if is_replicated else range(1, len(parts))
+        self._segments = Segments(parts)
+        with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
+            layout = build_layout(first, map(decode, pool.map(read_description, others)), self._segments)
+        layout.check()
+        return Index(layout=layout)
+
+
 def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None) -> Restored:
     """Read a checkpoint into memory and verify its hashes.
 
-    If `wanted` is given, it selects the tensors to read, and files that contain none of them are skipped.
+    If `wanted` is given, it selects the tensors to read, and blocks that contain none of them are skipped.
 
     Raises:
         CheckpointError: For the first file that is missing or damaged.
     """
-    manifest, index = read_index(path)
-    memory = np.empty(index.layout.total, np.uint8)
-    entries = None if wanted is None else wanted(index.layout)
-
-    def fill(stored: StoredFile) -> None:
-        first, end = index.span(stored.number)
-        if entries is None or any(one.offset < end and first < one.offset + one.size for one in entries):
-            memory[first:end] = read_chunk(path, stored, end - first)
-
+    reader = CheckpointReader(path)
+    layout = reader.index.layout
+    memory = np.empty(layout.total, np.uint8).data
+    spans = [(0, layout.total)] if wanted is None else _merge_adjacent(wanted(layout))
+    targets = {at: memory[at:end][:_READ_BYTES] for first, end in spans for at in range(first, end, _READ_BYTES)}
     with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
-        list(pool.map(fill, manifest.chunks))
-    return Restored(manifest, index.layout, memory.data, index.script)
+        list(pool.map(reader.read, targets, targets.values()))
+    return Restored(reader.manifest, layout, memory, reader.index.script)
 
 
-def read_chunk(path: Path, stored: StoredFile, size: int) -> memoryview:
-    """Return the `size` bytes of tensor data in a chunk file. Raise `CheckpointError` if the file is damaged."""
-    return _tensor(_read(path, stored), size, f"{path.name}/{stored.file}")
-
-
-def read_index(path: StoragePath) -> tuple[Manifest, Index]:
-    """Read a checkpoint's manifest and index, but no tensor data. Raise `CheckpointError` if either is damaged."""
-    manifest = read_manifest(path)
-    try:
-        index = Index.decode(_read(path, manifest.index))
-    except CheckpointError:
-        raise
-    except ReknitError as error:
-        raise CheckpointError(f"invalid checkpoint index {path.name}/{manifest.index.file}: {error}") from error
-    if index.chunks != len(manifest.chunks):
-        raise CheckpointError(
-            f"{path.name}: the index lists {index.chunks} chunks, but the manifest lists {len(manifest.chunks)}"
-        )
-    if not 0 <= index.layout.total <= sum(chunk.bytes for chunk in manifest.chunks):
-        raise CheckpointError(
-            f"{path.name}: the index declares {index.layout.total} bytes, which does not match the size of the chunks"
-        )
-    return manifest, index
+def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
+    first = 0
+    end = 0
+    for entry in entries:
+        if entry.offset != aligned(end):
+            yield first, end
+            first = entry.offset
+        end = entry.offset + entry.size
+    yield first, end
 
 
 def latest_state(
@@ -93,28 +139,3 @@ def latest_state(
         CheckpointError: If checkpoints exist but none is usable.
     """
     return read_latest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
-
-
-def _read(directory: StoragePath, stored: StoredFile) -> bytes:
-    """Read one checkpoint file and verify its size and hash against the manifest."""
-    try:
-        length = (directory / stored.file).stat().st_size
-        data = (directory / stored.file).read_bytes() if length == stored.bytes else b""
-    except OSError as error:
-        raise CheckpointError(
-            f"failed to read the checkpoint file {directory.name}/{stored.file}: {error.strerror}"
-        ) from error
-    check_file(directory.name, stored, length, xxhash.xxh3_128_hexdigest(data))
-    return data
-
-
-def _tensor(data: bytes, size: int, name: str) -> memoryview:
-    """Return the raw tensor bytes of a checkpoint data file, which is a safetensors file with a single tensor."""
-    start = 8 + int.from_bytes(data[:8], "little")
-    try:
-        offsets = json.loads(data[8:start])["flat"]["data_offsets"]
-    except MALFORMED as error:
-        raise CheckpointError(f"{name} has a damaged header") from error
-    if offsets != [0, size] or len(data) != start + size:
-        raise CheckpointError(f"{name} has the data offsets {offsets}, expected [0, {size}]")
-    return memoryview(data)[start:]

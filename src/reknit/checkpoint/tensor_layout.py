@@ -1,18 +1,20 @@
 """Describes how training state is laid out in one flat buffer and split into chunks, without importing torch.
 
 A `Layout` holds the position of each tensor (`entries`) and the serialized non-tensor state (`skeleton`). It
-accompanies the buffer when state is sent to a joining worker, and is stored as a checkpoint's index. `worker/state`
-creates layouts from live objects and applies them.
+accompanies the buffer when state is sent to a joining worker, and is the index of a checkpoint in ring mode.
+`worker/state` creates layouts from live objects and applies them.
 """
 
 from __future__ import annotations
 
+import bisect
 import math
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
 from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError, WireError
+from reknit.runtime.errors import CheckpointError, StateError
 
 ALIGNMENT = 64
 """Byte alignment of each tensor. One cache line is sufficient for every dtype and vector unit."""
@@ -43,7 +45,7 @@ ITEM_BYTES: dict[str, int] = {
 """Element size in bytes of each supported torch dtype."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name, dtype, shape and byte offset of a tensor in the flat buffer that holds the training state."""
 
     path: str  # Name within the tracked state, such as `model.layers.0.weight`.
@@ -57,7 +59,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """The positions of all tensors in a flat state buffer, together with the non-tensor state."""
 
     entries: tuple[Entry, ...] = ()  # Non-overlapping and sorted by offset.
-    skeleton: bytes = b""  # The non-tensor state; see `checkpoint/formats/skeleton.py`.
+    skeleton: bytes = b""  # The non-tensor state; see `checkpoint/skeleton.py`.
     total: int = 0  # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
     # In ring mode, `name dtype shape` of each module tensor, parameters before buffers. Equal on all workers.
     signature: tuple[str, ...] = ()
@@ -107,26 +109,27 @@ def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
     return first, min(first + chunk_bytes, total)
 
 
+def split_range(bounds: Sequence[int], offset: int, target: memoryview) -> Iterator[tuple[int, int, memoryview]]:
+    """Split the buffer for the bytes from `offset` on among the intervals between ascending `bounds`.
+
+    Yields:
+        The number of an interval, the offset within that interval, and the corresponding piece of `target`.
+    """
+    while target:
+        if not bounds[0] <= offset < bounds[-1]:
+            raise CheckpointError(f"the metadata refers to byte {offset}, but the checkpoint has {bounds[-1]} bytes")
+        number = bisect.bisect_right(bounds, offset) - 1
+        piece = target[: bounds[number + 1] - offset]
+        yield number, offset - bounds[number], piece
+        offset += len(piece)
+        target = target[len(piece) :]
+
+
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of a checkpoint's index file: the tensor layout and the chunk size."""
+    """The tensors and other values of a checkpoint. Ring mode stores it, and for restart mode a reader derives it."""
 
-    format: int = 1  # Version of the index format.
     layout: Layout
-    chunk_bytes: int  # Size of every chunk except the last, unless `chunk_starts` is set.
-    chunk_starts: tuple[int, ...] = ()  # The offset of each chunk, if the chunks have different sizes.
     script: bytes = b""  # The serialized read position in an iterable dataset, if any.
-
-    @property
-    def chunks(self) -> int:
-        """The number of files into which the checkpoint's tensor data is split."""
-        return len(self.chunk_starts) or chunk_count(self.layout.total, self.chunk_bytes)
-
-    def span(self, chunk: int) -> tuple[int, int]:
-        """Return the byte range `[first, end)` of a chunk in the flat buffer."""
-        if not self.chunk_starts:
-            return chunk_span(self.layout.total, self.chunk_bytes, chunk)
-        is_last = chunk + 1 == len(self.chunk_starts)
-        return self.chunk_starts[chunk], self.layout.total if is_last else self.chunk_starts[chunk + 1]
 
     def encode(self) -> bytes:
         """Serialize the checkpoint index as msgpack."""
@@ -136,12 +139,5 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     def decode(cls, data: bytes | memoryview) -> Index:
         """Deserialize and validate the contents of a checkpoint's index file."""
         index: Index = msgpack_codec.decode(data, cls)
-        if index.format != 1 or index.chunk_bytes < 1:
-            raise WireError(
-                f"unsupported checkpoint index: format {index.format} with chunks of {index.chunk_bytes} bytes"
-            )
-        bounds = [*(index.chunk_starts or (0,)), index.layout.total]
-        if bounds[0] != 0 or bounds != sorted(bounds):
-            raise WireError("the chunks in the checkpoint index do not cover its data")
         index.layout.check()
         return index

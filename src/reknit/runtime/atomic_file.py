@@ -28,15 +28,35 @@ class DurableFile:
 
     With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU time and
     evicts no cached data, but reading the file soon afterward is slower.
+
+    After a call of `sync`, an `OSError` leaves the temporary file in place. A retry passes the size at that call as
+    `resume_at`, and continues at `written`, which is 0 if the temporary file was lost.
     """
 
-    def __init__(self, path: Path, mode: int = 0o644, *, direct: bool = False) -> None:
+    def __init__(self, path: Path, mode: int = 0o644, *, direct: bool = False, resume_at: int | None = None) -> None:
         self.path = path  # The final path.
-        # The temporary path that is written first.
-        self.temp = path.with_name(f".{path.name}.{os.getpid()}{TEMP_SUFFIX}")
+        self.temp = temporary_path(path)
         self.written = 0  # Number of bytes written so far.
         self._direct = direct
-        self._fd = os.open(self.temp, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+        self._is_resumable = resume_at is not None
+        truncate = 0 if self._is_resumable else os.O_TRUNC
+        self._fd = os.open(self.temp, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | truncate, mode)
+        if resume_at is not None:
+            self._resume(resume_at)
+
+    def _resume(self, size: int) -> None:
+        try:
+            if os.fstat(self._fd).st_size >= size:
+                self.written = os.lseek(self._fd, size, os.SEEK_SET)
+            os.ftruncate(self._fd, self.written)
+        except OSError:
+            os.close(self._fd)
+            raise
+
+    def sync(self) -> None:
+        """Make the bytes that have been written so far durable."""
+        os.fsync(self._fd)
+        self._is_resumable = True
 
     def write(self, data: memoryview | bytes) -> None:
         """Append bytes to the file."""
@@ -83,17 +103,24 @@ class DurableFile:
                 os.close(self._fd)
             if kind is None:
                 self.temp.rename(self.path)
-        except BaseException:
-            self._discard()
+        except BaseException as failure:
+            self._discard(failure)
             raise
-        if kind is not None:
-            self._discard()
+        if error is not None:
+            self._discard(error)
             return
         sync_directory(self.path.parent)
 
-    def _discard(self) -> None:
+    def _discard(self, error: BaseException) -> None:
+        if self._is_resumable and isinstance(error, OSError):
+            return
         with contextlib.suppress(OSError):  # Do not mask the original error.
             self.temp.unlink()
+
+
+def temporary_path(path: Path) -> Path:
+    """Return the name under which this process writes a `DurableFile`."""
+    return path.with_name(f".{path.name}.{os.getpid()}{TEMP_SUFFIX}")
 
 
 def sync_directory(directory: Path) -> None:

@@ -49,8 +49,8 @@ def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
 
 
 def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Sandbox) -> None:
-    index = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
-    chunk = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash="")
+    index = StoredFile(number=-1, bytes=0, hash="", worker="w")
+    chunk = StoredFile(number=0, bytes=0, hash="", worker="w")
     manifest = Manifest(checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,))
     directory = up.home / "jobs/one/checkpoints/one" / manifest.directory
     directory.mkdir(parents=True)

@@ -11,7 +11,8 @@ import pytest
 import torch
 
 import reknit
-from reknit.checkpoint.manifest import list_manifests, verify
+from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.manifest import list_manifests
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.job_events import JobEvents
 from support.launcher_comparison import start

@@ -95,7 +95,7 @@ def test_error_affects_only_one_checkpoint(tmp_path: Path) -> None:
     (tmp_path / JOB).touch()
     assert "a cannot write to" in a.reach(a.save(5)).error
     (tmp_path / JOB).unlink()
-    assert "ZeroDivisionError" in a.reach(a.save(6, build_index=lambda: 1 / 0)).error
+    assert "ZeroDivisionError" in a.reach(a.save(6, verified_steps=lambda _parent: 1 / 0)).error
     a.reach(a.save(7))
     assert [type(event) for event in a.events] == [CheckpointFailed, CheckpointFailed, CheckpointCommitted]
 

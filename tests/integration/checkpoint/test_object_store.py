@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.local_cache import (
@@ -22,13 +23,14 @@ from reknit.checkpoint.local_cache import (
     prune_cache,
 )
 from reknit.checkpoint.lookup import find
-from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest, verify
+from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import KEPT_CLAIMS, claim
+from reknit.checkpoint.stored_data import StoredData
 from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import cleanup
 from reknit.services.checkpoint.decide import Catalog
-from support.checkpoints import JOB, RUN, Saver, save, write_files
+from support.checkpoints import JOB, RUN, Saver, save, snapshot, write_files
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 from support.servers.object_server import BUCKET, ObjectServer
@@ -123,6 +125,18 @@ def test_latest_checkpoint_is_cached_and_refetched_when_corrupt(server: ObjectSe
     assert verify(fetch(list_checkpoints(ADDRESS, JOB)[0].path)).step == 20
     for location in (f"{ADDRESS}/{JOB}", f"{ADDRESS}/{JOB}/{cached.name}/"):
         assert find(location, verify, lambda: ("", ""))[0].step == 20
+
+
+def test_byte_range_is_read_without_downloading_its_chunks(server: ObjectServer, tmp_path: Path) -> None:
+    path = upload(save(tmp_path, 10), 1)
+    stored = StoredData(path)
+    target = memoryview(bytearray(200))
+    stored.read_unverified(4000, target, download=False)
+    assert target == snapshot(10).memory[4000:4200]
+    assert not list(local_directory(ADDRESS).rglob("chunk-*"))
+    (path / stored.manifest.chunks[1].file).write_bytes(b"")
+    with pytest.raises(CheckpointError, match=r"chunk-00001.* is truncated"):
+        stored.read_unverified(4000, target, download=False)
 
 
 def test_corrupt_remote_checkpoint_is_skipped_and_reported(server: ObjectServer, tmp_path: Path) -> None:

@@ -17,7 +17,6 @@ from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     Manifest,
     StoredFile,
-    chunk_file,
     list_manifests,
     write_manifest,
 )
@@ -45,7 +44,7 @@ class Job:
         return self.records.claim(JobSubmitted(run=run, script="t.py", term=term, continuation=continuation), event_log)
 
     def commit(self, step: int, event_log: str, meanwhile: Callable[[], object] = bool) -> None:
-        index, chunk = (StoredFile(number=n, file=chunk_file(n, "w"), bytes=0, hash="") for n in (INDEX_NUMBER, 0))
+        index, chunk = (StoredFile(number=n, bytes=0, hash="", worker="w") for n in (INDEX_NUMBER, 0))
         draft = Manifest(
             checkpoint=f"run-{step}", number=0, job="job", run="run", step=step, index=index, chunks=(chunk,)
         )

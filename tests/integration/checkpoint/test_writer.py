@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from reknit.checkpoint.restore import read_checkpoint
@@ -18,24 +17,15 @@ from reknit.worker.ring.training.tracked import Tracked
 from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot
 
 
-def test_chunks_are_safetensors_files_with_metadata(tmp_path: Path) -> None:
+def test_chunks_are_safetensors_files(tmp_path: Path) -> None:
     path = save(tmp_path, 12, "c")
     files = sorted(path.glob("chunk-*"))
-    flat = b""
-    for number, file in enumerate(files):
-        flat += load_file(file)["flat"].tobytes()
-        with safe_open(file, "np") as opened:
-            assert opened.metadata() == {
-                "checkpoint": "c",
-                "chunk": str(number),
-                "first": str(number * CHUNK),
-                "step": "12",
-            }
+    flat = b"".join(load_file(file)["flat"].tobytes() for file in files)
     copied = snapshot(12)
     assert flat == bytes(copied.memory)
     index = Index.decode(next(path.glob("index-*")).read_bytes())
     assert index.layout == copied.layout
-    assert index.chunks == len(files) == chunk_count(copied.layout.total, CHUNK)
+    assert len(files) == chunk_count(copied.layout.total, CHUNK)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 7, 20])
@@ -98,7 +88,7 @@ import os, sys, subprocess
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
 root = Path(sys.argv[1])
-mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=136k", "tmpfs", root], capture_output=True, text=True)
+mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=168k", "tmpfs", root], capture_output=True, text=True)
 if mounted.returncode:
     print("SKIP", mounted.stderr.strip()); sys.exit()
 from reknit.checkpoint.commit import commit
@@ -107,7 +97,7 @@ from support.checkpoints import JOB, Saver, latest_verified
 from support.ring.rings import wait_until
 
 saver = Saver("w0", root)
-first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))  # Each needs about 52 kB.
+first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))  # Each needs about 68 kB.
 assert "No space left on device" in failed.error, failed.error
 manifest, skipped = latest_verified(root, JOB)
 assert manifest.step == 2 and skipped == (), (manifest, skipped)

@@ -81,8 +81,8 @@ def test_unfinished_run_is_reported_until_it_completes(
     job.make()
     first.record_start(job)
     assert not notice(), "the run has no checkpoint"
-    chunk = StoredFile(0, "chunk-00000-w.safetensors", 0, "")
-    manifest = Manifest("r-1", 1, job.name, "r", 134, StoredFile(-1, "index-w.msgpack", 0, ""), (chunk,))
+    chunk = StoredFile(0, 0, "", "w")
+    manifest = Manifest("r-1", 1, job.name, "r", 134, StoredFile(-1, 0, "", "w"), (chunk,))
     path = job.checkpoints / job.name / manifest.directory
     path.mkdir(parents=True)
     write_manifest(path, manifest)

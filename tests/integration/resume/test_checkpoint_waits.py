@@ -79,6 +79,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
     monkeypatch.setattr(committer, "time", clock)
     monkeypatch.setattr(committer, "commit", clock.commit)
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(rank_checkpoints, "MAX_THREADS", 1)  # The clock would add up the times of concurrent writes.
     return clock
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.latest import read_latest_on_all_ranks
-from reknit.checkpoint.manifest import verify
 from reknit.runtime.errors import CheckpointError
 from support.checkpoints import JOB, RUN, save
 

@@ -14,8 +14,8 @@ from reknit.launcher.submission import choose_starting_point
 from reknit.run.resume import RunRecord
 from reknit.runtime.errors import CheckpointError, UsageError
 
-INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=0, hash="")
-CHUNKS = (StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=0, hash=""),)
+INDEX = StoredFile(number=-1, bytes=0, hash="", worker="w")
+CHUNKS = (StoredFile(number=0, bytes=0, hash="", worker="w"),)
 
 
 def saved(*rows: tuple[str, int, str]) -> list[Manifest]:

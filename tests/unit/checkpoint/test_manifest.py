@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.manifest import (
     FORMAT,
@@ -21,7 +22,6 @@ from reknit.checkpoint.manifest import (
     file_numbers,
     list_manifests,
     read_manifest,
-    verify,
     write_manifest,
 )
 from reknit.checkpoint.restore import latest_state, read_checkpoint
@@ -54,8 +54,8 @@ def test_latest_checkpoint_is_found_and_restores_state(tmp_path: Path) -> None:
 
 
 def test_manifest_round_trips() -> None:
-    stored = StoredFile(number=0, file="chunk-00000-w0.safetensors", bytes=3, hash="ab", worker="w0")
-    index = StoredFile(number=-1, file="index-w0.msgpack", bytes=3, hash="ab", worker="w0")
+    stored = StoredFile(number=0, bytes=3, hash="ab", worker="w")
+    index = StoredFile(number=-1, bytes=3, hash="ab", worker="w")
     manifest = Manifest(
         checkpoint="c", number=1, job=JOB, run="r", step=5, index=index, chunks=(stored,), chain=2**64 - 1
     )
@@ -246,7 +246,7 @@ def test_corrupt_manifest_of_other_run_does_not_block_fresh_run(tmp_path: Path) 
 def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
     path = save(tmp_path, 10)
     manifest = read_manifest(path)
-    bad = StoredFile(number=0, file="../../etc/passwd", bytes=1, hash="")
+    bad = StoredFile(number=0, bytes=1, hash="", worker="w/../../etc/passwd")
     with pytest.raises(CheckpointError, match="not a valid checkpoint file name"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=(bad,))))
     with pytest.raises(CheckpointError, match="each chunk exactly once"):

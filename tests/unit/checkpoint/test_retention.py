@@ -19,8 +19,8 @@ from reknit.checkpoint.policy import (
     latest_regular,
 )
 
-INDEX = StoredFile(number=-1, file="index-w.msgpack", bytes=1, hash="")
-CHUNK = StoredFile(number=0, file="chunk-00000-w.safetensors", bytes=1, hash="")
+INDEX = StoredFile(number=-1, bytes=1, hash="", worker="w")
+CHUNK = StoredFile(number=0, bytes=1, hash="", worker="w")
 
 
 def item(

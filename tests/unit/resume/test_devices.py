@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
+from reknit.checkpoint.description import StoredTensor
 from reknit.worker.state import devices
-from reknit.worker.state.description import StoredTensor
 
 
 @pytest.mark.parametrize(

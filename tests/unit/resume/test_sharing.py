@@ -9,8 +9,8 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.worker.state.checkpoints.chunk_plan import ChunkPlan
-from reknit.worker.state.description import StoredTensor
+from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.part_layout import Segments
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.sharing import find_holders, make_buckets, place
 from reknit.worker.state.snapshots.staging import pieces_of
@@ -63,16 +63,16 @@ def test_every_rank_finds_its_own_bytes_in_the_checkpoint(sizes: list[int], vari
     placed, parts = divide(
         [[describe(path, len(data), xxhash.xxh3_64_intdigest(data)) for path, data in one.items()] for one in states]
     )
-    plan = ChunkPlan(parts, 4096)
-    checkpoint = np.zeros(plan.total, np.uint8)
+    buffers = []
     for state, tensors, part in zip(states, placed, parts, strict=True):
         buffer = np.zeros(part.size, np.uint8)
         for piece in pieces_of(tensors, part.slices):
             buffer[piece.offset :][: piece.size] = state[tensors[piece.tensor].path][piece.start :][: piece.size]
-        for chunk in plan.chunks[part.rank]:
-            checkpoint[plan.starts[chunk.number] :][: chunk.size] = buffer[chunk.offset :][: chunk.size]
+        buffers.append(buffer)
+    stored = np.concatenate(buffers)
+    segments = Segments(parts)
+    slices = zip(segments.stored_at, np.diff(segments.bounds), strict=True)
+    checkpoint = np.concatenate([stored[at : at + size] for at, size in slices])
     for state, tensors in zip(states, placed, strict=True):
         for one in (tensor for tensor in tensors if tensor.size):
-            assert np.array_equal(
-                checkpoint[plan.segment_starts[one.segment] + one.offset :][: one.size], state[one.path]
-            )
+            assert np.array_equal(checkpoint[segments.starts[one.segment] + one.offset :][: one.size], state[one.path])

@@ -48,6 +48,7 @@ from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
@@ -234,7 +235,7 @@ class Checkpointer:
             self.memory.discard()
             self._torn_at = -1
         try:
-            return self._final.save(last, self._chunk_count(size), partial(self._copy_final, last))
+            return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
         except StateError as error:
             return f"{self._worker}: {error}"
 
@@ -324,7 +325,7 @@ class Checkpointer:
             self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
             return
         snapshot = done.result()
-        writers = [owner.worker for owner in committed.owners[: self._chunk_count(snapshot.layout.total)]]
+        writers = [owner.worker for owner in committed.owners[: self._max_writers(snapshot.layout.total)]]
         if self._worker in writers:
             pending = self._describe(snapshot, committed, checkpoint, writers, script)
             pending.is_verified = False
@@ -337,14 +338,15 @@ class Checkpointer:
     ) -> PendingCheckpoint:
         driver = self._driver
         snapshot.script = script
-        files = self._assigned_files(writers, snapshot.layout.total)
+        chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
+        files = flat_files(snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes)
         sizes = [entry.size for entry in snapshot.layout.entries]
         return PendingCheckpoint(
             checkpoint=checkpoint,
             step=snapshot.step,
             generation=snapshot.generation,
             writers=writers,
-            shares=[Share(snapshot, files, partial(self._is_finite, snapshot))],
+            shares=[Share(files, partial(self._is_finite, snapshot))],
             fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
             cost=snapshot.seconds,
             commits_locally=True,
@@ -411,17 +413,19 @@ class Checkpointer:
             return "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
         return ""
 
-    def _chunk_count(self, total: int) -> int:
-        return chunk_count(total, self._committer.writer.chunk_bytes)
+    def _max_writers(self, total: int) -> int:
+        """Return the number of writers beyond which the chunks no longer change, so that further ones have no file."""
+        return chunk_count(total, self._committer.writer.min_chunk_bytes)
 
     def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
         """Return the numbers of the files that this worker writes for a state of ``total`` bytes."""
-        return assign(file_numbers(self._chunk_count(total)), writers).get(self._worker, ())
+        chunks = chunk_count(total, self._committer.writer.chunk_bytes(total, len(writers)))
+        return assign(file_numbers(chunks), writers).get(self._worker, ())
 
     def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
         """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
         chunks = (number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER)
-        spans = [chunk_span(total, self._committer.writer.chunk_bytes, chunk) for chunk in chunks]
+        spans = [chunk_span(total, self._committer.writer.chunk_bytes(total, len(writers)), chunk) for chunk in chunks]
         return range(spans[0][0], spans[-1][1]) if spans else range(0)
 
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:

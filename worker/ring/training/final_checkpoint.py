@@ -58,12 +58,12 @@ class FinalCheckpoint:
                 members = state.surviving_members()
                 self._lost.update((one.worker, one.incarnation) for one in members if one.node == event.node)
 
-    def save(self, last: Committed, chunks: int, copy_share: CopyShare) -> str | None:
-        """Save the state after the step ``last``, which has ``chunks`` chunks, or return the reason for giving up."""
+    def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
+        """Save the state after the step ``last``, or return the reason for giving up."""
         state = self._driver.state
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
-        pending = self._start(last, self._writers(last)[:chunks], copy_share)
+        pending = self._start(last, self._writers(last)[:max_writers], copy_share)
         committer.progress_at = time.monotonic()
         try:
             while True:
@@ -74,7 +74,7 @@ class FinalCheckpoint:
                     return pending.error or "it was not committed within the grace period"
                 if committer.seconds_until_outage() <= 0:
                     return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
-                writers = self._writers(last)[:chunks]
+                writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
                     return pending.error or "it was not committed"
                 if has_ended:

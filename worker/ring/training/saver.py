@@ -21,6 +21,7 @@ from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
+from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.save_requests import RingSave
 from reknit.worker.state.snapshots.buffers import Snapshot
@@ -105,13 +106,14 @@ def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announc
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
     ledger.merge(records)
     committer = Committer(context.node, context, announce=announce, event_log=lambda: request.event_log)
-    files = file_numbers(chunk_count(snapshot.layout.total, committer.writer.chunk_bytes))
+    chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
+    files = flat_files(snapshot, file_numbers(chunk_count(snapshot.layout.total, chunk_bytes)), chunk_bytes)
     pending = PendingCheckpoint(
         checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)),
         step=snapshot.step,
         generation=snapshot.generation,
         writers=[context.node],
-        shares=[Share(snapshot, files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=()))],
+        shares=[Share(files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=()))],
         after_failure=request.after_failure,
         terms=request.terms,
         chain=snapshot.chain,

@@ -16,8 +16,8 @@ import torch
 import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name
-from reknit.checkpoint.formats.skeleton import RING, Skeleton
 from reknit.checkpoint.formats.state_dicts import read_skeleton
+from reknit.checkpoint.skeleton import RING, Skeleton
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime.errors import StateError
 from reknit.worker.process import script_misuse

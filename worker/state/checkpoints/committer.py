@@ -31,12 +31,13 @@ from reknit.checkpoint.storage import StoragePath, exists
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.runtime import log
+from reknit.runtime.atomic_file import TEMP_SUFFIX, temporary_path
 from reknit.runtime.errors import CheckpointError, ReknitError
 from reknit.runtime.formatting import format_names
 from reknit.worker.state import schedule
 
 from .pending import PendingCheckpoint, Stage
-from .writer import CHUNK_BYTES, MAX_THREADS, Writer, map_concurrently
+from .writer import MAX_OBJECT_BYTES, MAX_THREADS, Writer, map_concurrently
 
 _MIN_POLL_INTERVAL = 0.01
 _MAX_POLL_INTERVAL = 1.0
@@ -87,7 +88,7 @@ class Committer:
         self.parent: Manifest | None = None
         self.resumed_from: str | None = None
         self.progress_at = time.monotonic()
-        self._upload_pause = CHUNK_BYTES / upload_limit if upload_limit else 0.0
+        self._upload_pause = MAX_OBJECT_BYTES / upload_limit if upload_limit else 0.0
         self.writer = Writer(
             name,
             job=context.job,
@@ -285,12 +286,11 @@ class Committer:
         directory = self.writer.root / pending.directory
         pending.files = {number: one for number, one in pending.files.items() if exists(directory / one.file)}
         shares = list(pending.shares)
-        if (build_index := pending.build_index) is not None:
-            shares.append(build_index())
-        pending.assigned_files = [chunk for share in shares for chunk in share.chunks]
-        for share in shares:
-            missing = [chunk for chunk in share.chunks if chunk not in pending.files]
-            with closing(self.writer.write(share.snapshot, pending.checkpoint, missing, on_piece)) as written:
+        files = {number: data for share in shares for number, data in share.files.items()}
+        pending.assigned_files = list(files)
+        missing = {number: data for number, data in files.items() if number not in pending.files}
+        if shares:  # A cancellation removes them.
+            with closing(self.writer.write(pending.directory, missing, pending.synced, on_piece)) as written:
                 for stored in written:
                     pending.files[stored.number] = stored
                     self._record_progress(pending, f"synced {stored.file}")
@@ -335,8 +335,13 @@ class Committer:
     def _observe_other_writers(self, pending: PendingCheckpoint) -> None:
         for path in tuple(self._recent_paths):
             with suppress(OSError):
-                count = sum(not file.name.startswith(".") for file in path.iterdir())
-                self._record_progress(pending, f"found {count} files in {path.name}")
+                files = list(path.iterdir())
+                count = sum(not file.name.startswith(".") for file in files)
+                size = sum(file.stat().st_size for file in files if file.name.endswith(TEMP_SUFFIX))
+                # Retries that keep failing must not count as progress.
+                most = max((count, size), pending.observed.get(path.name, (0, 0)))
+                pending.observed[path.name] = most
+                self._record_progress(pending, f"found {most} in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
         reports = {}
@@ -407,7 +412,9 @@ class Committer:
             if isinstance(path, Path) and not has_manifest(path):
                 remove_reports(path, self.name)
                 for number in pending.assigned_files:
-                    (path / chunk_file(number, self.name)).unlink(missing_ok=True)
+                    file = path / chunk_file(number, self.name)
+                    temporary_path(file).unlink(missing_ok=True)
+                    file.unlink(missing_ok=True)
                 if has_manifest(path):  # The first writer had already read this process's report.
                     with suppress(CheckpointError):
                         _withdraw_if_incomplete(path, read_manifest(path))
@@ -434,7 +441,6 @@ class Committer:
         with self._changed:
             pending.stage = Stage.ENDED
             pending.shares = ()
-            pending.build_index = None
             self.unfinished = tuple(one for one in self.unfinished if one is not pending)
             self._changed.notify_all()
 

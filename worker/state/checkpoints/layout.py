@@ -1,76 +1,17 @@
-"""Builds the index of a checkpoint in both modes, and reads a state that is stored in one flat buffer."""
+"""Arranges an unsharded state in one flat buffer, and reads it from there."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import torch
 
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
-from reknit.checkpoint.formats.skeleton import FORMAT, SavedTensor, Skeleton
+from reknit.checkpoint.part_layout import encode_skeleton
+from reknit.checkpoint.skeleton import SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, parsing
-from reknit.worker.state.description import LOOPS, Description, StoredTensor
-
-
-def build_layout(descriptions: Sequence[Description], segment_starts: Mapping[int, int], total: int) -> Layout:
-    """Return the layout of rank 0's state, with the shards of all ranks.
-
-    Args:
-        descriptions: The description of each rank.
-        segment_starts: The offset of each segment in the checkpoint's data.
-        total: The size of that data in bytes.
-    """
-
-    def start_of(stored: StoredTensor) -> int:
-        # No rank stores a slice of a shared segment that has only empty shards.
-        segment_start = segment_starts[stored.segment] if stored.size else segment_starts.get(stored.segment, 0)
-        return segment_start + stored.offset
-
-    first = descriptions[0]
-    shards = [{(stored.global_offset, stored.shape): stored} for stored in first.tensors]
-    sharded = {stored.path: own for stored, own in zip(first.tensors, shards, strict=True) if stored.sharded_like}
-    for description in descriptions[1:]:
-        for stored in description.tensors:
-            if stored.sharded_like and stored.path in sharded:
-                sharded[stored.path].setdefault((stored.global_offset, stored.shape), stored)
-    ordered = sorted(
-        (stored for own in shards for stored in own.values()),
-        key=lambda stored: (start_of(stored), stored.size),
-    )
-    numbers = {id(stored): number for number, stored in enumerate(ordered)}
-    tensors = [
-        SavedTensor(
-            stored.global_shape,
-            tuple((numbers[id(shard)], shard.global_offset) for shard in own.values()),
-            stored.device,
-            stored.declared_index,
-            stored.device_offset,
-        )
-        for stored, own in zip(first.tensors, shards, strict=True)
-    ]
-    entries = tuple(Entry(stored.path, stored.dtype, stored.shape, start_of(stored), stored.size) for stored in ordered)
-    is_complete = len(set(map(_unsharded_checksums, descriptions))) == 1
-    return Layout(entries=entries, skeleton=_skeleton(first, tensors, has_all_parameters=is_complete), total=total)
-
-
-def _skeleton(description: Description, tensors: Sequence[SavedTensor], *, has_all_parameters: bool = True) -> bytes:
-    skeleton = Skeleton(
-        format=FORMAT,
-        tensors=tuple(tensors),
-        items={name: coded for name, coded in description.items.items() if name != LOOPS},
-        optimizers=description.optimizers,
-        parallel=description.parallel,
-        configurations=description.configurations,
-        has_all_parameters=has_all_parameters,
-    )
-    return msgpack_codec.encode(skeleton)
-
-
-def _unsharded_checksums(description: Description) -> tuple[int, ...]:
-    parameters = (description.tensors[index] for index in description.parameters)
-    return tuple(stored.checksum for stored in parameters if not stored.sharded_like)
 
 
 def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
@@ -87,7 +28,7 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
         entries.append(Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size))
         tensors.append(SavedTensor((), ((index, ()),), stored.device, stored.declared_index, stored.device_offset))
         total = aligned(total + stored.size)
-    return Layout(entries=tuple(entries), skeleton=_skeleton(description, tensors), total=total)
+    return Layout(entries=tuple(entries), skeleton=encode_skeleton(description, tensors), total=total)
 
 
 class FlatState:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import bisect
-import functools
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,8 +9,7 @@ import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import decode, leaves, parse_dtype
 from reknit.checkpoint.formats.state_dicts import read_skeleton
-from reknit.checkpoint.local_cache import fetch_file
-from reknit.checkpoint.restore import read_chunk, read_index
+from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import Entry
 from reknit.runtime.errors import parsing
@@ -20,20 +17,18 @@ from reknit.worker.state import dtensors
 
 
 class LazyCheckpoint:
-    """A checkpoint of which at most one file and one tensor are in memory at a time.
+    """A checkpoint of which only a few blocks and one tensor are in memory at a time.
 
     Raises:
         CheckpointError: If a file is missing or damaged.
     """
 
     def __init__(self, path: StoragePath) -> None:
-        self._path = path
-        self._manifest, self._index = read_index(path)
+        self._reader = CheckpointReader(path)
+        self._index = self._reader.index
         self.skeleton = read_skeleton(self._index.layout)
-        self._starts = [self._index.span(number)[0] for number in range(self._index.chunks)]
         self._placeholders: dict[int, torch.Tensor] = {}
         self._indices: dict[int, int] = {}  # By the ID of a placeholder.
-        self._chunk = functools.lru_cache(maxsize=1)(self._read_chunk)
 
     @parsing("the index of the checkpoint")
     def state_dict(self, name: str) -> Any:
@@ -51,7 +46,7 @@ class LazyCheckpoint:
     def copy(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         """Copy the data of each pair's placeholder into its tensor, which may be a DTensor.
 
-        The files are read once and in order, and only if they contain a shard that this rank needs.
+        The blocks are read once and in order, and only if they contain a shard that this rank needs.
         """
         copies = []
         for target, placeholder in pairs:
@@ -73,14 +68,6 @@ class LazyCheckpoint:
         return self._placeholders[index]
 
     def _read_entry(self, entry: Entry) -> torch.Tensor:
-        data, done = bytearray(entry.size), 0
-        while done < entry.size:
-            number = bisect.bisect_right(self._starts, entry.offset + done) - 1
-            piece = self._chunk(number)[entry.offset + done - self._starts[number] :][: entry.size - done]
-            data[done : done + len(piece)] = piece
-            done += len(piece)
+        data = bytearray(entry.size)
+        self._reader.read(entry.offset, memoryview(data))
         return torch.frombuffer(data, dtype=torch.uint8).view(parse_dtype(entry.dtype)).view(entry.shape)
-
-    def _read_chunk(self, number: int) -> memoryview:
-        stored, (first, end) = self._manifest.chunks[number], self._index.span(number)
-        return read_chunk(fetch_file(self._path, stored).parent, stored, end - first)

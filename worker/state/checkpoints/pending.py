@@ -12,14 +12,12 @@ from reknit.checkpoint.policy import best_so_far, latest_regular
 from reknit.checkpoint.reports import Report
 from reknit.events import Terms
 from reknit.runtime.errors import CheckpointError
-from reknit.worker.state.snapshots.buffers import Snapshot
 
 
 class Share(NamedTuple):
     """The files that a process writes from one piece of memory."""
 
-    snapshot: Snapshot
-    chunks: Sequence[int]
+    files: Mapping[int, memoryview]  # The data of each file, by number.
     is_finite: Callable[[], bool]
 
 
@@ -42,7 +40,6 @@ class PendingCheckpoint:
     generation: int
     writers: Sequence[str]  # The first one commits.
     shares: Sequence[Share] = ()  # Emptied as soon as their memory may be reused.
-    build_index: Callable[[], Share] | None = None  # A further share, which takes too long for the training thread.
     fingerprint: int = 0  # See `Report`.
     cost: float = 0.0  # Seconds of training time that the snapshot has taken.
 
@@ -59,7 +56,7 @@ class PendingCheckpoint:
     requires: Sequence[str] = ()
     steps_before_spikes: Sequence[int] = ()
     normal_loss_step: int | None = None
-    parts: str = ""
+    has_parts: bool = False
     terms: Terms | None = None
     chain: int = 0
     verified_steps: Callable[[Manifest | None], int] | None = None  # It receives the parent.
@@ -68,6 +65,9 @@ class PendingCheckpoint:
     start_time: float = 0.0
     assigned_files: Sequence[int] = ()
     files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # This process's files on a disk.
+    synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)  # See `Writer.write`.
+    observed: dict[str, tuple[int, int]] = dataclasses.field(default_factory=dict)
+    """For each directory, the most progress that was seen: the complete files, and the bytes in incomplete files."""
     uploaded: set[str] = dataclasses.field(default_factory=set)
     operations: set[str] = dataclasses.field(default_factory=set)  # Those that have counted as progress.
     busy_since: float | None = None  # The start of the current storage operation, or None while its thread waits.
@@ -118,7 +118,7 @@ class PendingCheckpoint:
             measured=self.evaluation,
             steps_before_spikes=self.steps_before_spikes,
             normal_loss_step=self.normal_loss_step,
-            parts=self.parts,
+            has_parts=self.has_parts,
             after_failure=self.after_failure,
             requires=self.requires,
             ends_training=self.ends_training,

@@ -6,8 +6,6 @@ and for how long they wait. See "Storage outages" in docs/design/state.md.
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import itertools
 import math
 import os
@@ -29,29 +27,25 @@ from reknit.checkpoint.manifest import (
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import latest_up_to
 from reknit.checkpoint.storage import StoragePath
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
-from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 from reknit.worker.state.restore_order import Position
 from reknit.worker.state.saved import Source
 from reknit.worker.state.schedule import Wait
-from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId, loss_history_of
 from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
-from .chunk_plan import ChunkPlan
 from .committer import Committer
-from .layout import build_layout
 from .pending import PendingCheckpoint, Share, Stage
-from .source import CheckpointSource, encode_parts
-from .writer import CHUNK_BYTES, MAX_THREADS
+from .source import CheckpointSource
+from .writer import MAX_THREADS
 
 T = TypeVar("T")
 
@@ -116,7 +110,7 @@ class Checkpoints:
     @property
     def unsaved_final_bytes(self) -> int:
         """The memory that this rank holds for final checkpoints that the storage has not accepted yet."""
-        return sum(len(share.snapshot.memory) for pending in self._final for share in pending.shares)
+        return sum(len(data) for pending in self._final for share in pending.shares for data in share.files.values())
 
     @property
     def newest_directory(self) -> str:
@@ -173,7 +167,7 @@ class Checkpoints:
                 position = self._announced
             if self._listed is not None and self._listed.run == context.run:
                 position = self._listed.generation, self._listed.step
-        agreed: Position | None = self._group.all_gather(position, Position | None)[0]
+        agreed: Position | None = self._group.broadcast(position, Position | None, source=0)
         return agreed
 
     def open_latest(self, read: Callable[[Source], T]) -> tuple[Manifest, T] | None:
@@ -227,24 +221,15 @@ class Checkpoints:
         ours = self._committer.name, [one.part for one in written]
         gathered = dict(self._group.all_gather(ours, tuple[str, list[Part]]))
         parts = sorted(itertools.chain.from_iterable(gathered.values()), key=lambda part: part.rank)
-        # The index describes the state of rank 0, and needs only the shards of the other ranks.
-        indexed = [one for one in written if one.part.rank == 0 or any(t.sharded_like for t in one.description.tensors)]
-        descriptions = self._group.gather({one.part.rank: one.encoded_description for one in indexed})
-        plan = ChunkPlan(parts, CHUNK_BYTES)
         generation, number = parts[0].snapshot
         step = parts[0].step
-        empty = Snapshot(step, 0, generation, Layout(total=plan.total), memoryview(b""), chunk_starts=plan.starts)
-        shares = []
-        for one in written:
-            places = plan.places(one.part.rank)
-            snapshot = dataclasses.replace(empty, memory=one.data.data, chunk_places=places)
-            shares.append(Share(snapshot, list(places), one.is_finite))
         pending = PendingCheckpoint(
             checkpoint=checkpoint_id(self._context.run, generation, number, saver),
             step=step,
             generation=generation,
             writers=[name for rank, (name, own) in enumerate(gathered.items()) if own or rank == 0],
-            shares=shares,
+            shares=self._divide(parts, written),
+            has_parts=True,
             is_verified=saver is None,
             is_final=saver is None and parts[0].is_result,
             workers=len(parts),
@@ -257,9 +242,6 @@ class Checkpoints:
             pending.steps_before_spikes = [spike.good_step for spike in losses.spikes]
             if losses.last_normal is not None and not parts[0].is_result:
                 pending.normal_loss_step = losses.last_normal.step
-        if self._group.rank == 0:
-            pending.parts = encode_parts(parts, CHUNK_BYTES)
-            pending.build_index = functools.cache(lambda: _index(empty, descriptions, plan))
         self._started_at = time.monotonic()
         is_still_stalled = self._has_stalled and self.is_writing()
         if not is_still_stalled:
@@ -267,6 +249,21 @@ class Checkpoints:
         self._queue[pending] = parts[0].snapshot
         self._newest = pending
         self._committer.start(pending)
+
+    def _divide(self, parts: Sequence[Part], written: Sequence[WrittenPart]) -> list[Share]:
+        """Return this rank's files. The chunks hold the parts in rank order, and the index holds their headers."""
+        chunk_bytes = self._committer.writer.chunk_bytes
+        counts = {size: chunk_count(size, chunk_bytes(size)) for size in {part.size for part in parts}}
+        first_numbers = [0, *itertools.accumulate(counts[part.size] for part in parts)]
+        shares = []
+        for one in written:
+            data = one.data.data[: one.part.size]
+            size = chunk_bytes(len(data))
+            chunks = [data[at : at + size] for at in range(0, len(data), size)]
+            shares.append(Share(dict(enumerate(chunks, first_numbers[one.part.rank])), one.is_finite))
+        if self._group.rank == 0:
+            shares.append(Share({INDEX_NUMBER: memoryview(msgpack_codec.encode(parts))}, lambda: True))
+        return shares
 
     def create_record(self) -> CheckpointRecord:
         """Return an empty record for the steps that follow the checkpoint that was started last."""
@@ -349,7 +346,7 @@ class Checkpoints:
             pending.is_final = pending in self._final
             self._committer.expect_no_more_reports(pending)
             return
-        error = next(filter(None, self._group.all_gather(pending.error, str | None)))
+        error = self._group.first(pending.error, str)
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
         if pending not in self._final:
@@ -469,12 +466,3 @@ class Checkpoints:
                 cause = cause or "the storage is unresponsive"
                 error = f"the final checkpoint (step {result.step}) was not saved to {where}: {cause}"
             agent_channel.send(self._agent, agent_channel.ResultChanged(error))
-
-
-def _index(empty: Snapshot, gathered: Sequence[bytes], plan: ChunkPlan) -> Share:
-    encoded: dict[int, bytes] = {}
-    for data in gathered:
-        encoded |= msgpack_codec.decode(data, dict[int, bytes])
-    descriptions: list[Description] = [msgpack_codec.decode(encoded[rank], Description) for rank in sorted(encoded)]
-    layout = build_layout(descriptions, plan.segment_starts, plan.total)
-    return Share(dataclasses.replace(empty, layout=layout), [INDEX_NUMBER], lambda: True)

@@ -1,38 +1,22 @@
-"""Reads byte ranges of each rank's part from the chunk files of a checkpoint, without touching any other file."""
+"""Reads byte ranges of each rank's part from the chunk files of a checkpoint."""
 
 from __future__ import annotations
 
-import bisect
-import collections
 import functools
-import threading
+import itertools
 from collections.abc import Sequence
-from pathlib import Path
 
-import msgspec
 import numpy as np
 
 from reknit.checkpoint.deadline import call_with_retries
-from reknit.checkpoint.local_cache import fetch_file
-from reknit.checkpoint.manifest import read_manifest
 from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.stored_data import StoredData
+from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import CheckpointError
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.state.snapshots.parts import Part
 
-from .chunk_plan import ChunkPlan
-
-
-class _Parts(msgspec.Struct, frozen=True):
-    """The headers of the parts of a checkpoint, from which the position of all data follows."""
-
-    parts: list[Part]
-    chunk_bytes: int
-
-
-def encode_parts(parts: Sequence[Part], chunk_bytes: int) -> str:
-    """Return the value for ``Manifest.parts``."""
-    return msgspec.json.encode(_Parts(list(parts), chunk_bytes)).decode()
+_READ_BYTES = 16 * 1024 * 1024  # Each read has its own timeout.
 
 
 class CheckpointSource:
@@ -46,44 +30,25 @@ class CheckpointSource:
 
     def __init__(self, path: StoragePath) -> None:
         self._path = path
-        self.manifest = call_with_retries(lambda: read_manifest(path), path)
-        if not self.manifest.parts:
+        self._data = call_with_retries(lambda: StoredData(path), path)
+        self.manifest = self._data.manifest
+        if not self.manifest.has_parts:
             raise CheckpointError(
                 f"{path.name} was written in ring mode; pass it to --init-from to start a new run from it"
             )
-        stored = msgspec.json.decode(self.manifest.parts, type=_Parts)
-        self.parts: Sequence[Part] = stored.parts
-        self._chunks = ChunkPlan(stored.parts, stored.chunk_bytes).chunks
-        self._files: dict[int, Path] = {}
-        self._locks: dict[int, threading.Lock] = collections.defaultdict(threading.Lock)
+        index = call_with_retries(self._data.read_index_file, path)
+        self.parts: Sequence[Part] = msgpack_codec.decode(index, list[Part])
+        self._starts = [0, *itertools.accumulate(part.size for part in self.parts)]
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:  # noqa: ARG002
         """Return a byte range of a rank's part. Raises ``CheckpointError`` if a file is missing or truncated."""
-        data, done, chunks = np.empty(size, np.uint8), 0, self._chunks[rank]
-        while done < size:
-            chunk = chunks[bisect.bisect_right(chunks, offset + done, key=lambda chunk: chunk.offset) - 1]
-            within = offset + done - chunk.offset
-            target = data[done : done + chunk.size - within]
-            name = self.manifest.chunks[chunk.number].file
-            try:
-                count = call_with_retries(functools.partial(self._read_into, target, chunk.number, within), self._path)
-            except (OSError, OverflowError) as error:
-                raise CheckpointError(f"failed to read {name}: {error}") from error
-            if not count:
-                raise CheckpointError(f"{name} is truncated")
-            done += count
+        data = np.empty(size, np.uint8)
+        has_tensors = offset < self.parts[rank].description_offset
+        read = functools.partial(self._data.read_unverified, download=has_tensors)
+        start = self._starts[rank] + offset
+        for at in range(0, size, _READ_BYTES):
+            call_with_retries(functools.partial(read, start + at, data.data[at : at + _READ_BYTES]), self._path)
         return data
 
     def close(self) -> None:
         """Do nothing, because checkpoint files are closed after each read."""
-
-    def _read_into(self, target: Buffer, number: int, offset: int) -> int:
-        with self._file(number).open("rb", buffering=0) as file:
-            file.seek(8 + int.from_bytes(file.read(8), "little") + offset)  # Skip the safetensors header.
-            return file.readinto(target.data)
-
-    def _file(self, number: int) -> Path:
-        with self._locks[number]:
-            if number not in self._files:
-                self._files[number] = fetch_file(self._path, self.manifest.chunks[number])
-            return self._files[number]

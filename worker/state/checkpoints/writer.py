@@ -1,39 +1,39 @@
 """Writes this worker's part of a checkpoint: chunks of the serialized state as safetensors files, and the index.
 
 Files for an object store are first written to the local disk and then uploaded.
-
-The chunk boundaries do not depend on the number of workers, so any number of workers can write or read a checkpoint.
-Each file contains one byte tensor named ``flat``, and the index maps the model's tensors to it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
+import math
 import os
 import queue
 import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import xxhash
 
+from reknit.checkpoint.chunks import SYNC_BYTES, file_size, write_chunk
 from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
-from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file, directory_name
+from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
-from reknit.checkpoint.tensor_layout import Index
+from reknit.checkpoint.tensor_layout import Index, chunk_span
 from reknit.runtime.atomic_file import PAGE, DurableFile, make_directory
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.state.snapshots.buffers import Snapshot
 
-CHUNK_BYTES = 16 * 1024 * 1024
 MAX_THREADS = 4
-_PIECE = 4 * 1024 * 1024  # Bytes that are hashed and written between two checks for cancellation.
+MAX_OBJECT_BYTES = 64 * 1024 * 1024  # An upload is held in memory, and is repeated as a whole after an error.
+_MIN_CHUNK_BYTES = 16 * 1024 * 1024
+_FILES_PER_WRITER = 2  # One file is hashed while the other waits for the disk.
+_OBJECTS_PER_WRITER = 4 * MAX_THREADS  # The uploads in progress then hold a quarter of a writer's data in memory.
 
 
 class Writer:
@@ -50,7 +50,6 @@ class Writer:
         *,
         job: str,
         checkpoint_dir: Path | str,  # The directory or URL that contains the checkpoints of all jobs.
-        chunk_bytes: int = CHUNK_BYTES,  # Must be the same on all workers.
         keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
         upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
         threads: int = MAX_THREADS,  # Number of files that are written or uploaded at the same time.
@@ -58,57 +57,66 @@ class Writer:
         address = str(checkpoint_dir)
         self.root = local_directory(checkpoint_dir) / job
         self.uploads = Uploads(address, job, upload_limit, threads) if is_address(address) else None
-        self.chunk_bytes = chunk_bytes
+        self.min_chunk_bytes = _MIN_CHUNK_BYTES
         self._worker = worker
         self._keep = keep
         self._threads = threads
 
+    def chunk_bytes(self, total: int, writers: int = 1) -> int:
+        """Return the size of the chunks into which ``writers`` divide ``total`` bytes. The last one may be smaller."""
+        if self.uploads is None:
+            size = total / (writers * _FILES_PER_WRITER)
+        else:
+            size = min(total / (writers * _OBJECTS_PER_WRITER), MAX_OBJECT_BYTES)
+        alignment = min(PAGE, self.min_chunk_bytes)
+        return max(self.min_chunk_bytes, math.ceil(size / alignment) * alignment)
+
     def write(
         self,
-        snapshot: Snapshot,
-        checkpoint: str,
-        chunks: Sequence[int],
+        name: str,
+        files: Mapping[int, memoryview],
+        synced: dict[int, list[bytes]],
         on_piece: Callable[[str], None] = lambda _piece: None,
     ) -> Generator[StoredFile, None, None]:
-        """Write files of a snapshot, and yield each one when it is durable.
+        """Write files of a checkpoint, and yield each one when it is durable.
 
         Args:
-            chunks: The numbers of chunks that the snapshot contains; -1 is the index.
+            name: The name of the checkpoint's directory.
+            files: The data of each file, by number.
+            synced: Records the progress within each chunk, from which a retry with the same dictionary continues.
             on_piece: Receives a name for each piece of a file that has been written. An exception discards the file.
         """
-        directory = self.root / directory_name(snapshot.step, checkpoint)
+        directory = self.root / name
         if self.uploads is None:
             make_directory(directory)
         else:
             make_directory(directory, PRIVATE)
             prune_cache(self.root, self._keep + 1)  # The count includes the directory just created.
-        index = Index(
-            layout=snapshot.layout,
-            chunk_bytes=self.chunk_bytes,
-            chunk_starts=snapshot.chunk_starts,
-            script=snapshot.script,
-        )
 
-        def write_file(chunk: int) -> StoredFile:
-            name = chunk_file(chunk, self._worker)
-            head, body = _contents(index, snapshot, checkpoint, chunk)
-            hasher = xxhash.xxh3_128()
-            with DurableFile(directory / name, direct=self.uploads is None) as file:
-                for data in (memoryview(head), body):
-                    for at in range(0, len(data), _PIECE):
-                        piece = data[at : at + _PIECE]
-                        hasher.update(piece)
-                        file.write(piece)
-                        on_piece(f"{name}:{at + len(piece)}")
-            return StoredFile(chunk, name, len(head) + len(body), hasher.hexdigest(), self._worker)
+        def write_file(number: int) -> StoredFile:
+            path = directory / chunk_file(number, self._worker)
+            data = files[number]
+            if number == INDEX_NUMBER:
+                with DurableFile(path) as file:
+                    file.write(data)
+                    on_piece(path.name)
+                return StoredFile(number, len(data), xxhash.xxh3_128_hexdigest(data), self._worker)
+            digest = write_chunk(
+                path,
+                data,
+                synced.setdefault(number, []),
+                lambda size: on_piece(f"{path.name}:{size}"),
+                direct=self.uploads is None,
+            )
+            return StoredFile(number, file_size(len(data)), digest, self._worker)
 
-        yield from map_concurrently(chunks, write_file, self._threads)
+        yield from map_concurrently(list(files), write_file, self._threads)
 
     def can_write_chunk(self) -> bool:
-        """Return whether the disk stores a new file of the size of a chunk. This blocks during an outage."""
+        """Return whether the disk stores as much new data as a writer syncs at a time. This blocks during an outage."""
         try:
             with tempfile.TemporaryFile(dir=self.root, prefix=".probe-") as file:
-                file.write(os.urandom(self.chunk_bytes))
+                file.write(os.urandom(SYNC_BYTES))
                 file.flush()
                 os.fsync(file.fileno())
         except OSError:
@@ -116,29 +124,16 @@ class Writer:
         return True
 
 
-def _contents(index: Index, snapshot: Snapshot, checkpoint: str, chunk: int) -> tuple[bytes, memoryview]:
-    """Return the header and the body of a checkpoint file."""
-    if chunk == INDEX_NUMBER:
-        return index.encode(), memoryview(b"")
-    first, end = index.span(chunk)
-    place = first - snapshot.first if snapshot.chunk_places is None else snapshot.chunk_places[chunk]
-    body = snapshot.memory[place : place + end - first]
-    return safetensors_header(len(body), checkpoint=checkpoint, step=snapshot.step, chunk=chunk, first=first), body
-
-
-def safetensors_header(size: int, **facts: int | str) -> bytes:
-    """Return the header of a safetensors file that contains one tensor ``flat`` of ``size`` bytes.
-
-    The header is a 64-bit length followed by JSON (https://github.com/huggingface/safetensors). It is padded with
-    spaces so that the tensor is page-aligned.
-    """
-    header = {
-        "__metadata__": {name: str(value) for name, value in facts.items()},
-        "flat": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]},
-    }
-    text = json.dumps(header, separators=(",", ":"), sort_keys=True).encode()
-    text += b" " * (-(8 + len(text)) % PAGE)
-    return len(text).to_bytes(8, "little") + text
+def flat_files(snapshot: Snapshot, numbers: Iterable[int], chunk_bytes: int) -> dict[int, memoryview]:
+    """Return the data of some files of a checkpoint of ring mode. The snapshot must contain those chunks."""
+    files = {}
+    for number in numbers:
+        if number == INDEX_NUMBER:
+            files[number] = memoryview(Index(layout=snapshot.layout, script=snapshot.script).encode())
+        else:
+            first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)
+            files[number] = snapshot.memory[first - snapshot.first : end - snapshot.first]
+    return files
 
 
 class Uploads:

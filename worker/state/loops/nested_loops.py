@@ -14,13 +14,13 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader
 
+from reknit.checkpoint.description import LOOPS
 from reknit.runtime import _torch_compat, msgpack_codec
 from reknit.runtime.errors import StateError, UsageError
 from reknit.runtime.torch_features import RNG_TRACKER
 from reknit.worker.state import dtensors, prepared_schedulers, random_state
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.description import LOOPS
 from reknit.worker.state.items import Items
 from reknit.worker.state.options import Options
 from reknit.worker.state.random_state import RandomState

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from reknit.checkpoint.description import Description
 from reknit.runtime import _deepspeed_compat
 from reknit.worker.state import deepspeed_items, optimizers
-from reknit.worker.state.description import Description
 from reknit.worker.state.dtensors import is_dtensor
 from reknit.worker.state.held_modules import HeldModules
 from reknit.worker.state.items import Items, nested_tensors

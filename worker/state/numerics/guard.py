@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
+from reknit.checkpoint.description import Description
 from reknit.events.numerics import FaultKind, FaultOutcome, NumericalFault
 from reknit.worker.process import agent_channel
 from reknit.worker.process.metrics import recorder
-from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
 

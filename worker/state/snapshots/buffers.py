@@ -6,7 +6,7 @@ import dataclasses
 import mmap
 import os
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -104,9 +104,6 @@ class Snapshot:
     seconds: float = 0.0  # Seconds that the snapshot cost the training, including the CPU time of the copy.
     first: int = 0  # The offset of `memory` in the serialized state.
     digests: tuple[int, int] = (0, 0)  # The digests of the weights and of the optimizer state, or 0 if unknown.
-    chunk_starts: tuple[int, ...] = ()  # The offset of each checkpoint chunk, unless all chunks have the same size.
-    chunk_places: Mapping[int, int] | None = None
-    """The offset in `memory` of each chunk that it holds, unless it holds one range that starts at `first`."""
 
 
 def _mb(size: int) -> int:

@@ -9,12 +9,12 @@ import msgspec
 import torch
 import xxhash
 
+from reknit.checkpoint.description import Description
 from reknit.checkpoint.tensor_layout import aligned
 from reknit.runtime import msgpack_codec
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.state.capture import CapturedState
 from reknit.worker.state.checksums import checksums, uses_device_checksum
-from reknit.worker.state.description import Description
 from reknit.worker.state.group import Group
 
 from . import sharing, staging
@@ -32,11 +32,6 @@ class WrittenPart:
     part: Part
     description: Description
     data: Buffer
-
-    @property
-    def encoded_description(self) -> bytes:
-        """The description as it is stored in the part."""
-        return self.data[self.part.description_offset :][: self.part.description_size].tobytes()
 
     def is_finite(self) -> bool:
         """Return whether the snapshot has passed the check for non-finite values."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit.checkpoint.part_layout import Slice, StoredPart
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
@@ -23,28 +24,13 @@ SnapshotId = tuple[int, int]
 """A snapshot's membership generation and its number within that generation. Later snapshots compare greater."""
 
 
-class Slice(msgspec.Struct, frozen=True, array_like=True):
-    """A byte range of a segment that one rank stores in its part."""
-
-    segment: int
-    start: int  # Within the segment.
-    size: int
-    offset: int  # Within the part.
-
-
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class Part(StoredPart, frozen=True, kw_only=True):
     """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part."""
 
     step: int
     rank: int
     world_size: int
     snapshot: SnapshotId = (0, 0)
-    slices: tuple[Slice, ...] = ()  # The last one includes the description.
-    description_offset: int = 0
-    description_size: int = 0
-    description_digest: int = 0
-    size: int = 0
-    replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
     inside_accumulation: bool = False  # A rank had gradients that its optimizer had not applied yet.
@@ -55,8 +41,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
     final_checkpoints: tuple[str | None, ...] = ()
     """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
-    labels: dict[str, int] = {}  # In the part of rank 0; see `training_labels.py`.
-    batch_plans: dict[int, BatchPlan] = {}  # In the part of rank 0, by the number of the training.
+    labels: dict[str, int] = msgspec.field(default_factory=dict)  # In the part of rank 0; see `training_labels.py`.
+    batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)  # In the part of rank 0, by training.
 
     @property
     def training(self) -> int:

@@ -20,10 +20,9 @@ from typing import NamedTuple
 import msgspec
 import xxhash
 
+from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
-from reknit.worker.state.description import StoredTensor
-
-from .parts import Slice
 
 _BUCKETS_PER_KIND = 32
 _CHECKS = 256  # If several buckets share a check and one of them fails it, the keys of all of them are exchanged.

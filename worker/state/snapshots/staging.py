@@ -11,14 +11,13 @@ from typing import NamedTuple
 
 import torch
 
+from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.part_layout import Slice
 from reknit.runtime import _torch_compat
 from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.state import tensor_bytes
-from reknit.worker.state.description import StoredTensor
-
-from .parts import Slice
 
 _BYTES_PER_CALL = 64 * 1024 * 1024  # CPU tensors are copied in batches, so that the GIL is released only once for each.
 _TEMPORARY_BYTES = 4 * 1024 * 1024  # The part of a tensor that an accelerator makes contiguous at a time.

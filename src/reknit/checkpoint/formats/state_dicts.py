@@ -11,12 +11,12 @@ import torch
 
 from reknit.checkpoint.lookup import find, latest_job
 from reknit.checkpoint.restore import Restored, read_checkpoint
+from reknit.checkpoint.skeleton import FORMAT, SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import StateError, UsageError, WireError, parsing
 
 from .non_tensor_codec import decode, leaves, parse_dtype, tensor_index
-from .skeleton import FORMAT, SavedTensor, Skeleton
 from .weight_names import COUNT, strip_wrappers
 
 MODEL = "model"

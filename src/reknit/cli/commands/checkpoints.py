@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 import typer
 
+from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, list_manifests, parse_directory
-from reknit.checkpoint.manifest import verify as verify_files
+from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, Manifest, list_manifests, parse_directory
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
@@ -209,9 +209,11 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
 
     The tensor data is not read.
     """
-    from reknit.checkpoint.restore import read_index
+    from reknit.checkpoint.restore import CheckpointReader
 
-    manifest, index = read_index(find_listed(checkpoint, place).path)
+    reader = CheckpointReader(find_listed(checkpoint, place).path)
+    manifest = reader.manifest
+    index = reader.index
     objects: dict[str, list[Entry]] = {}
     for entry in index.layout.entries:
         objects.setdefault(entry.path.partition(" ")[0].partition(".")[0], []).append(entry)
@@ -227,7 +229,7 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
     ]
     if as_json:
         tensors = [{"name": one.path, "type": one.dtype, "shape": one.shape} for one in index.layout.entries]
-        output.document({**msgspec.structs.asdict(manifest), "objects": rows, "tensors": tensors})
+        output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
         return
     taken = time.strftime("%F %T", time.localtime(manifest.created))
     output.data(f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}")
@@ -252,10 +254,15 @@ def verify(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: o
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
-        output.document(found)
+        output.document(_manifest_fields(found))
     else:
         output.data(f"{found.checkpoint}: {len(found.files)} files, {format_bytes(found.bytes)}, all hashes match")
     return 1 if skipped else 0
+
+
+def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
+    index, *chunks = ({**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files)
+    return {**msgspec.structs.asdict(manifest), "index": index, "chunks": chunks}
 
 
 _TOKENIZER_NOTE = "checkpoints do not include the tokenizer; add it with tokenizer.save_pretrained({!r})"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import signal
 
-from reknit.checkpoint.manifest import Manifest, list_manifests, verify
+from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.manifest import Manifest, list_manifests
 from reknit.run.terms import SUPERSEDED
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps

@@ -53,7 +53,7 @@ def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) 
     sandbox.clean()
     if step:
         run = record(sandbox)["run"]
-        index, chunk = StoredFile(-1, "index-w.msgpack", 0, ""), StoredFile(0, "chunk-00000-w.safetensors", 0, "")
+        index, chunk = StoredFile(-1, 0, "", "w"), StoredFile(0, 0, "", "w")
         manifest = Manifest(f"{run}-1", len(manifests(sandbox)) + 1, "t", run, step, index, (chunk,))
         (directory := sandbox.directory / "saved/t" / manifest.directory).mkdir()
         write_manifest(directory, manifest)

@@ -62,7 +62,7 @@ class Harness:
         )
 
     def use_small_chunks(self) -> None:
-        self.saving._committer.writer.chunk_bytes = 64
+        self.saving._committer.writer.min_chunk_bytes = 64
 
     def take(self) -> None:
         """Request a checkpoint in step 0, start step 1, and wait for the state to be copied."""

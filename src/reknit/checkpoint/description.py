@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from reknit.checkpoint.formats.skeleton import SavedOptimizer
+from .skeleton import SavedOptimizer
 
 LOOPS = "state.loop"
 """The reserved name under which the values that belong to the loop position are saved in a snapshot."""
@@ -21,7 +21,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     device: str  # The device type.
     size: int  # Bytes.
     checksum: int = 0  # Covers the bytes only.
-    segment: int = 0  # The segment that holds the bytes; see `snapshots/parts.py`.
+    segment: int = 0  # The segment that holds the bytes; see `worker/state/snapshots/parts.py`.
     offset: int = 0  # Within that segment.
     global_shape: tuple[int, ...] = ()
     global_offset: tuple[int, ...] = ()
@@ -44,3 +44,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     conditions: dict[str, str] = {}  # See `verification/conditions.py`.
     tolerated: dict[str, int] = {}  # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
     is_finite: bool = True  # Whether all other tensors of modules and optimizers are finite, on all ranks.
+
+    @property
+    def has_shards(self) -> bool:
+        """Whether the state contains a DTensor."""
+        return any(stored.sharded_like for stored in self.tensors)

@@ -1,0 +1,116 @@
+"""Derives the layout of the whole state from the parts that the ranks of restart mode have saved. This module is pure.
+
+The work grows with ranks times tensors, so neither a commit nor a resume does it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import msgspec
+
+from reknit.runtime import msgpack_codec
+
+from .description import LOOPS, Description, StoredTensor
+from .skeleton import FORMAT, SavedTensor, Skeleton
+from .tensor_layout import Entry, Layout
+
+
+class Slice(msgspec.Struct, frozen=True, array_like=True):
+    """A byte range of a segment that one rank stores in its part."""
+
+    segment: int
+    start: int  # Within the segment.
+    size: int
+    offset: int  # Within the part.
+
+
+class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of a part's header that describe its bytes. See `worker/state/snapshots/parts.py`."""
+
+    slices: tuple[Slice, ...] = ()  # The last one includes the description.
+    description_offset: int = 0
+    description_size: int = 0
+    description_digest: int = 0
+    size: int = 0
+    replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
+
+
+class Segments:
+    """Maps the concatenated segments, in which every tensor is contiguous, to the concatenated parts.
+
+    Attributes:
+        starts: The offset of each segment.
+        bounds: The offset of each slice in ascending order, followed by the total size.
+        stored_at: The offset of each of those slices in the concatenated parts.
+    """
+
+    def __init__(self, parts: Sequence[StoredPart]) -> None:
+        slices = []
+        part_start = 0
+        for part in parts:
+            slices += [(one.segment, one.start, one.size, part_start + one.offset) for one in part.slices]
+            part_start += part.size
+        self.starts: dict[int, int] = {}
+        self.bounds = [0]
+        self.stored_at: list[int] = []
+        for segment, _, size, stored_at in sorted(slices):
+            self.starts.setdefault(segment, self.bounds[-1])
+            self.bounds.append(self.bounds[-1] + size)
+            self.stored_at.append(stored_at)
+
+
+def build_layout(first: Description, others: Iterable[Description], segments: Segments) -> Layout:
+    """Return the layout of rank 0's state in the concatenated segments, with the shards of the other ranks."""
+    shards = [{(one.global_offset, one.shape): _entry(one, one, segments.starts)} for one in first.tensors]
+    sharded = {stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like}
+    checksums = {_unsharded_checksums(first)}
+    for description in others:
+        if description.has_shards:
+            checksums.add(_unsharded_checksums(description))
+        for stored in description.tensors:
+            if stored.sharded_like and (index := sharded.get(stored.path)) is not None:
+                entry = _entry(stored, first.tensors[index], segments.starts)
+                shards[index].setdefault((stored.global_offset, stored.shape), entry)
+    entries = sorted((entry for own in shards for entry in own.values()), key=lambda entry: (entry.offset, entry.size))
+    numbers = {id(entry): number for number, entry in enumerate(entries)}
+    tensors = [
+        SavedTensor(
+            stored.global_shape,
+            tuple((numbers[id(entry)], offset) for (offset, _), entry in own.items()),
+            stored.device,
+            stored.declared_index,
+            stored.device_offset,
+        )
+        for stored, own in zip(first.tensors, shards, strict=True)
+    ]
+    skeleton = encode_skeleton(first, tensors, has_all_parameters=len(checksums) == 1)
+    return Layout(entries=tuple(entries), skeleton=skeleton, total=segments.bounds[-1])
+
+
+def _entry(shard: StoredTensor, first: StoredTensor, segment_starts: Mapping[int, int]) -> Entry:
+    """Return the entry of a shard. To save memory, it shares its path with the `first` shard of its tensor."""
+    # No rank stores a slice of a shared segment that has only empty shards.
+    start = segment_starts[shard.segment] if shard.size else segment_starts.get(shard.segment, 0)
+    return Entry(first.path, shard.dtype, shard.shape, start + shard.offset, shard.size)
+
+
+def encode_skeleton(
+    description: Description, tensors: Sequence[SavedTensor], *, has_all_parameters: bool = True
+) -> bytes:
+    """Return the value for `Layout.skeleton`."""
+    skeleton = Skeleton(
+        format=FORMAT,
+        tensors=tuple(tensors),
+        items={name: coded for name, coded in description.items.items() if name != LOOPS},
+        optimizers=description.optimizers,
+        parallel=description.parallel,
+        configurations=description.configurations,
+        has_all_parameters=has_all_parameters,
+    )
+    return msgpack_codec.encode(skeleton)
+
+
+def _unsharded_checksums(description: Description) -> tuple[int, ...]:
+    parameters = (description.tensors[index] for index in description.parameters)
+    return tuple(stored.checksum for stored in parameters if not stored.sharded_like)
