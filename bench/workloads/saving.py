@@ -80,12 +80,12 @@ def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Fut
 def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> None:
     """Load a checkpoint that the given system wrote into the model and optimizer."""
     if system == "reknit":
-        from reknit.checkpoint.restore import read_checkpoint
+        from reknit.checkpoint.restore import open_verified
         from reknit.worker.ring.training import serialization
         from reknit.worker.ring.training.tracked import Tracked
 
-        restored = read_checkpoint(path)
-        serialization.load(Tracked(model=model, optimizer=optimizer), restored.layout, restored.memory)
+        restored = open_verified(path)
+        serialization.load(Tracked(model=model, optimizer=optimizer), restored.index.layout, restored.read)
     elif system == "reknit_restart":
         from reknit.worker.state.checkpoints.source import CheckpointSource
         from reknit.worker.state.items import Items
@@ -93,7 +93,7 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
         from reknit.worker.state.saved import SavedState
 
         saved = SavedState(CheckpointSource(path), 0, 1)
-        saved.fetch(dict)
+        saved.verify(dict)
         Restorer(Items({"model": model, "optimizer": optimizer}), saved).restore(["model", "optimizer"])
     elif system == "dcp":
         import torch.distributed.checkpoint as dcp

@@ -65,7 +65,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     found = 0
     if restored is not None:
         model = Model(-1)
-        load(Tracked(model=model), restored.layout, restored.memory)
+        load(Tracked(model=model), restored.index.layout, restored.read)
         found = model.encoded_step()
         assert found == restored.manifest.step
     assert found >= committed, f"step {committed} was committed, but step {found} was restored"

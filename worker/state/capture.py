@@ -11,14 +11,14 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.runtime import _torchdata_compat
 from reknit.runtime.errors import StateError
 
 from . import deepspeed_items, devices, module_extras, optimizers, random_state
-from .dtensors import is_dtensor, local, shard_offset
+from .dtensors import is_dtensor, local, shard_grid, shard_offset
 from .items import Items, accessors, is_generator, needs_object
 
 _HINT = (
@@ -88,6 +88,8 @@ class _ItemEncoder:
         self._declared_indices = {id(tensor): index for index, tensor in self._contained.items()}
         self.accelerator = items.accelerator()
         self._templates: dict[Any, str] = {}
+        self._grids: dict[str, ShardGrid] = {}
+        self._aliases: dict[str, int] = {}
         self._coded: dict[str, Any] = {}
         self._tensors: list[torch.Tensor] = []
         self._stored: list[StoredTensor] = []
@@ -130,6 +132,8 @@ class _ItemEncoder:
             tensors=tuple(self._stored),
             items=self._coded,
             parameters=tuple(index for index in parameters if index is not None),
+            grids=self._grids,
+            aliases=self._aliases,
             optimizers=optimizers.describe(
                 {name: self._items.stand_in(one) for name, one in self._items.values.items()}
             ),
@@ -163,6 +167,8 @@ class _ItemEncoder:
                     **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
                 )
             )
+        elif is_dtensor(tensor) and self._stored[index].sharded_like:
+            self._aliases[path] = index
         return index
 
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
@@ -171,6 +177,8 @@ class _ItemEncoder:
         template = self._templates.get((tensor.device_mesh, tensor.placements))
         if template is None:
             raise StateError(f"{path} is a DTensor, and no declared module has one with the same mesh and placements")
+        if template not in self._grids:
+            self._grids[template] = shard_grid(tensor)
         return {"global_shape": tuple(tensor.shape), "global_offset": shard_offset(tensor), "sharded_like": template}
 
 

@@ -58,6 +58,35 @@ def device_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     return [_combine(one) for one in sums]
 
 
+class RunningChecksum:
+    """Computes the checksum of one tensor from consecutive pieces of its bytes, without an accelerator."""
+
+    def __init__(self, *, device_checksum: bool) -> None:
+        self._hasher = None if device_checksum else xxhash.xxh3_64()
+        self._sums: list[npt.NDArray[np.int64]] = []
+        self._incomplete_row = np.empty(0, np.uint8)
+
+    def update(self, data: npt.NDArray[np.uint8]) -> None:
+        """Add the next piece."""
+        if self._hasher is not None:
+            self._hasher.update(data.data)
+            return
+        missing = -len(self._incomplete_row) % _ROW_BYTES
+        first_row = np.concatenate([self._incomplete_row, data[:missing]])
+        if len(data) < missing:
+            self._incomplete_row = first_row
+            return
+        end = len(data) - (len(data) - missing) % _ROW_BYTES
+        self._sums += [_sum_on_host(rows) for rows in (first_row, data[missing:end]) if len(rows)]
+        self._incomplete_row = data[end:].copy()
+
+    def value(self) -> int:
+        """Return the checksum of all pieces."""
+        if self._hasher is not None:
+            return self._hasher.intdigest()
+        return _combine(torch.from_numpy(np.concatenate([*self._sums, _sum_on_host(self._incomplete_row)])))
+
+
 def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> list[torch.Tensor]:
     """Return the :func:`row_sums` of each tensor on the host. They are valid after ``downloads.wait()``."""
     by_device = collections.defaultdict(list)
@@ -79,16 +108,15 @@ def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Te
     if not tensors[0].is_cpu:
         with suppress(torch.OutOfMemoryError):
             return _sum_on_device(tensors, total_bytes or sum(tensor.nbytes for tensor in tensors))
-    return torch.from_numpy(np.concatenate([_sum_on_host(tensor) for tensor in tensors]))
+    return torch.from_numpy(np.concatenate([_sum_on_host(tensor_bytes.raw(tensor)) for tensor in tensors]))
 
 
 def _count_rows(tensor: torch.Tensor) -> int:
     return -(-tensor.nbytes // _ROW_BYTES)
 
 
-def _sum_on_host(tensor: torch.Tensor) -> npt.NDArray[np.int64]:
+def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
     """Compute the row sums with ``einsum``, which reads the data once, stores no products and releases the GIL."""
-    data = tensor_bytes.raw(tensor)
     whole, rest = np.split(data, [len(data) - len(data) % _ROW_BYTES])
     parts = whole, np.concatenate([rest, np.zeros(-len(rest) % _ROW_BYTES, np.uint8)])
     keys = _keys(HOST).numpy()

@@ -1,19 +1,18 @@
-"""Describes the shards of a DTensor, and assembles a rank's shard from saved ones."""
+"""Describes the shards of a DTensor, and copies blocks of data into a rank's shard."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 
-from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.description import ShardGrid, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.runtime.errors import StateError
 
-_Region = tuple[slice, ...]
-_Block = tuple[tuple[int, ...], tuple[int, ...]]
+from . import tensor_bytes
+from .blocks import Block
 
 
 def is_dtensor(tensor: object) -> bool:
@@ -35,19 +34,18 @@ def shard_offset(tensor: Any) -> tuple[int, ...]:
     return tuple(chunk.offsets)
 
 
-def fill(
-    tensor: torch.Tensor, path: str, shards: Iterable[StoredTensor], read: Callable[[StoredTensor], torch.Tensor]
-) -> None:
-    """Fill this rank's shard of a DTensor from the saved shards that overlap it."""
-    target = local(tensor)
-    filled = sum(target[ours].copy_(read(shard)[theirs]).numel() for shard, ours, theirs in _overlaps(tensor, shards))
-    if filled != target.numel():
-        raise StateError(f"the saved shards of {path} do not cover this rank's shard")
-
-
-def needed_shards(entry: StoredTensor, template: Any, shards: Iterable[StoredTensor]) -> list[StoredTensor]:
-    """Return the saved shards that :func:`fill` would read."""
-    return [shard for shard, _, _ in _overlaps(placeholder(entry, template), shards)]
+def shard_grid(tensor: Any) -> ShardGrid:
+    """Return the ranks that hold the shards of this rank's replica of a DTensor."""
+    mesh = tensor.device_mesh
+    placements = tensor.placements
+    sharded = [axis for axis, placement in enumerate(placements) if hasattr(placement, "dim")]
+    # FSDP divides the shards of tensor parallelism further, and uses another type of placement for that.
+    sharded.sort(key=lambda axis: type(placements[axis]) is not torch.distributed.tensor.Shard)
+    replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
+    coordinate = mesh.get_coordinate() or [0] * mesh.ndim
+    ranks = mesh.mesh.permute(*replicated, *sharded)[tuple(coordinate[axis] for axis in replicated)]
+    splits = tuple((placements[axis].dim, mesh.size(axis)) for axis in sharded)
+    return ShardGrid(splits, tuple(ranks.flatten().tolist()))
 
 
 def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
@@ -74,28 +72,15 @@ def sharding(tensor: Any) -> tuple[Any, Any] | None:
     return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
-def _overlaps(tensor: torch.Tensor, shards: Iterable[StoredTensor]) -> Iterator[tuple[StoredTensor, _Region, _Region]]:
-    """Yield each saved shard that overlaps this rank's shard, with the common region within both."""
-    own = own_block(tensor)
-    for shard in shards:
-        if (regions := common_region(own, shard.global_offset, shard.shape)) is not None:
-            yield shard, *regions
+def own_block(tensor: Any) -> Block:
+    """Return this rank's shard of a DTensor, or the whole of a plain tensor, as a block."""
+    shape = tuple(local(tensor).shape)
+    return Block(shard_offset(tensor), shape) if is_dtensor(tensor) else Block.whole(shape)
 
 
-def own_block(tensor: Any) -> _Block:
-    """Return the offset and the shape of this rank's shard of a DTensor, or of a whole plain tensor."""
-    return shard_offset(tensor) if is_dtensor(tensor) else (0,) * tensor.dim(), tuple(local(tensor).shape)
-
-
-def common_region(own: _Block, offset: Sequence[int], shape: Sequence[int]) -> tuple[_Region, _Region] | None:
-    """Return the region that two blocks of a tensor have in common, within each of them."""
-    origin, ours = own
-    starts = [max(pair) for pair in zip(origin, offset, strict=True)]
-    ends = [min(origin[dim] + ours[dim], offset[dim] + shape[dim]) for dim in range(len(ours))]
-    if any(start >= end for start, end in zip(starts, ends, strict=True)):
-        return None
-    in_ours, in_block = (
-        tuple(slice(start - at, end - at) for start, end, at in zip(starts, ends, corner, strict=True))
-        for corner in (origin, offset)
-    )
-    return in_ours, in_block
+def copy_overlap(target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block) -> None:
+    """Copy the elements that two plain tensors have in common, given the block that each of them holds."""
+    if target_block == source_block:
+        tensor_bytes.upload(target.detach(), source)
+    elif (common := target_block.intersect(source_block)).numel:
+        tensor_bytes.upload(target.detach()[common.within(target_block)], source[common.within(source_block)])

@@ -76,6 +76,14 @@ class HeldModules:
             _overwrite(parameter, values)
             parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
+    def restore_targets(self) -> dict[str, Any]:
+        """Return the tensors that :meth:`load_state_dict` overwrites, in the structure of :meth:`state_dict`."""
+        modules = {}
+        for path, tensors in self._tensors().items():
+            whole = {name: one for name, one in tensors.items() if not _deepspeed_compat.is_partitioned(one)}
+            modules[path] = {"changed": {name: one.detach() for name, one in whole.items()}}
+        return {"modules": modules}
+
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
         for path, tensors in self._tensors().items():

@@ -92,13 +92,12 @@ class _Source:
         if self.checkpoint is None:
             self.groups = read_weights(found)
             return
-        skeleton = self.checkpoint.skeleton
-        if not skeleton.has_all_parameters:
+        if not self.checkpoint.has_all_parameters:
             raise UsageError(
                 f"the parameters in {found.path} differ between ranks and are not DTensors",
                 hint="such a checkpoint can only be resumed, with --resume and the same number of ranks",
             )
-        modules = [name for name, (kind, *_) in skeleton.declared.items() if kind == "module"]
+        modules = [name for name, (kind, *_) in self.checkpoint.description.items.items() if kind == "module"]
         self.groups = dict(find_groups({name: self.checkpoint.state_dict(name) for name in modules}))
         if not self.groups:
             raise UsageError(f"{found.path} contains no module with weights")
@@ -111,8 +110,8 @@ class _Source:
             self.checkpoint.copy(pairs)
             return
         for target, value in pairs:
-            if regions := dtensors.common_region(dtensors.own_block(target), (0,) * value.dim(), value.shape):
-                local(target).detach()[regions[0]].copy_(value.detach()[regions[1]])
+            whole = dtensors.own_block(value)
+            dtensors.copy_overlap(local(target), dtensors.own_block(target), value.detach(), whole)
 
 
 def _tensors(module: nn.Module) -> dict[str, torch.Tensor]:
@@ -241,7 +240,7 @@ def _load_optimizer(
     if not kind.startswith("torch.optim."):
         # Others may keep state in their parameter groups, where it cannot be told from the new run's options.
         return f"{name} starts without state, because it is not an optimizer of torch.optim"
-    candidates = [other for other, saved in checkpoint.skeleton.optimizers.items() if saved.kind == kind]
+    candidates = [other for other, saved in checkpoint.description.optimizers.items() if saved.kind == kind]
     if not candidates:
         return f"{name} starts without state, because the checkpoint records no {type(optimizer).__name__}"
     saved: dict[int, Mapping[str, Any]] = {}
@@ -265,7 +264,7 @@ def _states_by_weight(checkpoint: LazyCheckpoint, name: str, groups: Mapping[str
     weights = {strip_wrappers(f"{root}.{key}"): one for root, group in groups.items() for key, one in group.items()}
     state_dict = checkpoint.state_dict(name)
     numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
-    names = [strip_wrappers(key) for group in checkpoint.skeleton.optimizers[name].groups for key in group]
+    names = [strip_wrappers(key) for group in checkpoint.description.optimizers[name].groups for key in group]
     return {
         id(weights[key]): state_dict["state"].get(number)
         for number, key in zip(numbers, names, strict=True)

@@ -130,20 +130,34 @@ def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
     return views
 
 
-def load_gradients(module: nn.Module, extras: dict[str, Any], views: Mapping[torch.Tensor, torch.Tensor]) -> None:
-    """Restore the gradients that :func:`read` returned. ``views`` is the result of :func:`clear_gradients`."""
+def load_gradients(
+    module: nn.Module,
+    extras: dict[str, Any],
+    views: Mapping[torch.Tensor, torch.Tensor],
+    fill: Callable[[str, torch.Tensor], None],
+) -> None:
+    """Restore the gradients that :func:`read` returned.
+
+    Args:
+        module: The module.
+        extras: The result of :func:`read`. Its dense gradients may be placeholders on the meta device.
+        views: The result of :func:`clear_gradients`.
+        fill: Copies the saved gradient of the named parameter into a tensor.
+    """
     in_buckets = set(extras["in_buckets"])
     for name, parameter in module.named_parameters():
-        grad = extras["grad"].get(name)
         parameter.grad = None  # Another item may have restored the gradient of a shared parameter.
         if name in extras["sparse_grad"]:
             indices, values = extras["sparse_grad"][name]
-            grad = torch.sparse_coo_tensor(indices, values, parameter.shape, device="cpu", check_invariants=True)
-        elif grad is None:
+            sparse = torch.sparse_coo_tensor(indices, values, parameter.shape, device="cpu", check_invariants=True)
+            parameter.grad = sparse.to(parameter.device)
+        if (grad := extras["grad"].get(name)) is None:
             continue
-        elif name in in_buckets and parameter in views and _can_hold(views[parameter], grad):
-            grad = views[parameter].copy_(grad)
+        if name in in_buckets and parameter in views and _can_hold(views[parameter], grad):
+            grad = views[parameter]
         elif not is_dtensor(grad) and not parameter.is_contiguous():
-            # Autograd expects the same strides.
-            grad = torch.empty_like(parameter, dtype=grad.dtype, device="cpu").copy_(grad)
-        parameter.grad = grad.to(parameter.device)
+            grad = torch.empty_like(parameter, dtype=grad.dtype)  # Autograd expects the same strides.
+        elif grad.device != parameter.device:
+            grad = torch.empty_like(grad, device=parameter.device)
+        fill(name, grad)
+        parameter.grad = grad

@@ -43,7 +43,7 @@ def report_saved(saved: SavedState, items: Items, group: Group) -> None:
 def report_snapshot(contents: PartContents, items: Items, group: Group) -> None:
     """Report the restrictions of a snapshot that is about to be written. This is collective."""
     part = contents.part
-    is_reshardable = group.are_equal_on_all([part.replicated_digest, contents.first_shard_digest])
+    is_reshardable = group.are_equal_on_all([part.replicated_digest, part.first_shard_digest])
     _report_partitions(items, group.size, group, is_reshardable=is_reshardable)
     if part.inside_accumulation and not part.is_result:
         require(group.size, _INSIDE_ACCUMULATION, group, source="accumulation")

@@ -1,7 +1,7 @@
 """Loads the items of a ``State`` from a snapshot or a checkpoint.
 
-A job may fill its accelerator, so a restore avoids holding a tensor there twice where that is safe. Tensors that are
-copied into existing ones stay on the host until then, and tensors that are replaced are freed first.
+A job may fill its accelerator and the host's memory, so a restore avoids holding a tensor twice where that is safe.
+Weights are read directly into the tensors of their module, and tensors that are replaced are freed first.
 """
 
 from __future__ import annotations
@@ -56,17 +56,22 @@ class Saved(Protocol):
     description: Description
     resized: bool  # Whether it was saved with another world size.
 
-    def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a saved tensor as a new CPU tensor."""
-
-    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
-        """Return the stored shards of a DTensor that this rank may need."""
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a saved tensor into a tensor of the same global shape, on any device."""
 
 
 class Restorer:
-    """Loads a saved state into the items of a ``State``, in an order that does not depend on their declaration."""
+    """Loads a saved state into the items of a ``State``, in an order that does not depend on their declaration.
 
-    def __init__(self, items: Items, saved: Saved) -> None:
+    Args:
+        items: The items.
+        saved: The saved state.
+        unchecked: The items that may intentionally load other values than the saved ones. Their weights are changed
+            only by their own ``load_state_dict()``.
+    """
+
+    def __init__(self, items: Items, saved: Saved, unchecked: Collection[str] = ()) -> None:
+        self._unchecked = unchecked
         self._items, self._saved = items, saved
         self._coded = saved.description.items
         self._stored = saved.description.tensors
@@ -108,7 +113,7 @@ class Restorer:
         for name, one in extras.items():
             with self._loading(name):
                 if "grad" in one:
-                    module_extras.load_gradients(self._object(name), one, self._bucket_views)
+                    self._load_gradients(name, one)
         self._load_all([name for name in objects if name not in with_tensors])
         self.restore_generators(names)
 
@@ -116,9 +121,9 @@ class Restorer:
         """Load those of the named items that are random number generators."""
         self._load_all(self._of_kind(names, "generator"))
 
-    def decode(self, coded: Any, *, on_device: bool = True) -> Any:
+    def decode(self, coded: Any) -> Any:
         """Deserialize a saved value. Tensors that were shared within that value remain shared."""
-        return decode(coded, functools.cache(functools.partial(self._read, on_device=on_device)))
+        return decode(coded, functools.cache(self._read))
 
     def _of_kind(self, names: Collection[str], *kinds: str) -> list[str]:
         return sorted(name for name in names if self._coded[name][0] in kinds)
@@ -152,15 +157,20 @@ class Restorer:
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""
         module, (_, coded_state, coded_extras) = self._object(name), self._coded[name]
+        extra_indices = _tensor_indices(coded_extras)
+        gradients = {index for path, index in extra_indices.items() if path.startswith(".grad.")}
+        gradients -= {index for path, index in extra_indices.items() if not path.startswith(".grad.")}
+        read = self._weight_reader(coded_state, self._module_targets(name, module))
         saved_devices: dict[int, torch.device] = {}
 
-        @functools.cache
-        def read_on_host(index: int) -> torch.Tensor:
-            tensor = self._read(index, on_device=False)
+        def read_extra(index: int) -> torch.Tensor:
+            if index in gradients and index not in self._contained:
+                return self._allocate(index, torch.device("meta"))
+            tensor = read(index)
             saved_devices[id(tensor)] = self._device(index)
             return tensor
 
-        extras: dict[str, Any] = decode(coded_extras, read_on_host)
+        extras: dict[str, Any] = decode(coded_extras, read_extra)
         if "grad" in extras:
             self._bucket_views |= module_extras.clear_gradients(module)
         module_extras.load_buffers(
@@ -169,19 +179,61 @@ class Restorer:
             transient=not self._saved.resized,  # A non-persistent buffer may depend on the rank or on the world size.
             to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
         )
-        state = self._decode_weights(coded_state)
-        _load_weights(module, state)
+        if not self._is_loaded_in_place(name, module):
+            read = self._weight_reader(coded_state, {})  # A new buffer must not share memory with the state dict.
+        _load_weights(module, decode(coded_state, read))
         module_extras.load_flags(module, extras)
+        del extras["buffers"]
         return extras
 
-    def _decode_weights(self, coded: Any) -> Any:
-        """Deserialize the state of a module or an engine, which copies its weights to the device itself.
+    def _load_gradients(self, name: str, extras: dict[str, Any]) -> None:
+        indices = _tensor_indices(self._coded[name][2])
+
+        def fill(parameter: str, target: torch.Tensor) -> None:
+            self._saved.read_into(self._stored[indices[f".grad.{parameter}"]], target)
+
+        module_extras.load_gradients(self._object(name), extras, self._bucket_views, fill)
+
+    def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
+        return name not in self._unchecked and _has_standard_load(module)
+
+    def _module_targets(self, name: str, module: torch.nn.Module) -> dict[int, torch.Tensor]:
+        """Return the parameters and buffers into which ``load_state_dict()`` would copy saved tensors, by index.
+
+        As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that its hooks still run.
+        """
+        if not self._is_loaded_in_place(name, module):
+            return {}
+        current = self._current_tensors(module.state_dict)
+        registered = set(map(_shard_identity, (*module.parameters(), *module.buffers())))
+        own = {path: tensor for path, tensor in current.items() if _shard_identity(tensor) in registered}
+        return self._match(self._coded[name][1], own)
+
+    def _match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
+        """Return those of some tensors that can hold the saved tensor with the same path, by its index."""
+        indices = {path: index for path, index in _tensor_indices(coded).items() if path in current}
+        keys = {path: _shard_identity(current[path]) for path in indices}
+        # Tensors that are tied at the start of a run may have separated.
+        sources = collections.Counter(key for key, _ in {(keys[path], index) for path, index in indices.items()})
+        return {
+            index: current[path]
+            for path, index in indices.items()
+            if sources[keys[path]] == 1 and self._has_layout(current[path], index)
+        }
+
+    def _weight_reader(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Callable[[int], torch.Tensor]:
+        """Return a reader for an object that copies its weights to the device itself, such as a module or an engine.
 
         It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are moved first.
         """
         paths = _tensor_indices(coded)
         kept = {index for path, index in paths.items() if "._extra_state" in path or path.startswith(".extras.")}
-        return decode(coded, functools.cache(lambda index: self._read(index, on_device=index in kept)))
+
+        @functools.cache
+        def read(index: int) -> torch.Tensor:
+            return self._read(index) if index in kept else self._read(index, on_device=False, target=targets.get(index))
+
+        return read
 
     def _load_all(self, names: Collection[str]) -> None:
         for name in names:
@@ -198,7 +250,10 @@ class Restorer:
             declared = self._items.declared[name]
             if isinstance(declared, dict | list | collections.deque) and self._on_accelerator(value):
                 declared.clear()
-            saved = self.decode(value, on_device=not isinstance(declared, torch.Tensor))
+            if isinstance(declared, torch.Tensor):
+                saved = decode(value, functools.partial(self._read, target=declared))
+            else:
+                saved = self.decode(value)
             self._items.replace(name, _update_in_place(declared, saved))
             if gradient:
                 declared.grad = None
@@ -248,10 +303,12 @@ class Restorer:
         ``set_state_dict`` expects. For all other tensors, that is the last resort on a full device.
         """
         if isinstance(item, deepspeed_items.EngineState):
-            return self._decode_weights(coded)
+            return decode(coded, self._weight_reader(coded, {}))
         if isinstance(item, HeldModules):
-            return self.decode(coded, on_device=False)
+            targets = self._match(coded, self._current_tensors(item.restore_targets))
+            return decode(coded, self._weight_reader(coded, targets))
         indices = self._on_accelerator(coded)
+        indices |= {path: index for path, index in _tensor_indices(coded).items() if self._stored[index].sharded_like}
         parameters = set(self._saved.description.parameters)
         prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
         owned = {path: index for path, index in indices.items() if index in parameters or path.startswith(prefixes)}
@@ -308,13 +365,18 @@ class Restorer:
         return {path: tensors[index] for path, index in _tensor_indices(coded).items()}
 
     def _can_hold(self, tensor: torch.Tensor, index: int) -> bool:
+        shard = dtensors.local(tensor)
+        return self._has_layout(tensor, index) and shard.is_contiguous() and shard.device == self._device(index)
+
+    def _has_layout(self, tensor: torch.Tensor, index: int) -> bool:
+        """Return whether a tensor is writable, and has the shape, the dtype and the sharding of a saved one."""
         entry = self._stored[index]
         shard = dtensors.local(tensor)
-        if not has_plain_data(shard) or shard.is_inference() or not shard.is_contiguous():
+        if not has_plain_data(shard) or shard.is_inference() or 0 in shard.stride():
             return False
         shape = entry.global_shape if entry.sharded_like else entry.shape
-        expected = shape, parse_dtype(entry.dtype), self._device(index), dtensors.sharding(self._template(entry))
-        return (tensor.shape, tensor.dtype, shard.device, dtensors.sharding(tensor)) == expected
+        expected = shape, parse_dtype(entry.dtype), dtensors.sharding(self._template(entry))
+        return (tensor.shape, tensor.dtype, dtensors.sharding(tensor)) == expected
 
     def _on_accelerator(self, coded: Any) -> dict[str, int]:
         """Return the indices of those tensors of a saved value that were on an accelerator, by path."""
@@ -332,16 +394,21 @@ class Restorer:
         """Return a saved tensor, either in an existing tensor or in a new one on its saved device or on the host."""
         entry = self._stored[index]
         target = self._contained.get(index, target)
-        device = self._device(index) if on_device and target is None else HOST
-        if entry.sharded_like:
-            tensor = torch.empty_like(dtensors.placeholder(entry, self._template(entry)), device=device)
-            dtensors.fill(tensor, entry.path, self._saved.shards(entry), self._saved.read)
-        else:
-            tensor = self._saved.read(entry).to(device)
+        if target is not None and self._has_layout(target, index):
+            self._saved.read_into(entry, target)
+            return target
+        tensor = self._allocate(index, self._device(index) if on_device and target is None else HOST)
+        self._saved.read_into(entry, tensor)
         if target is None:
             return tensor
         _update_in_place(target, tensor)
         return target
+
+    def _allocate(self, index: int, device: torch.device) -> torch.Tensor:
+        entry = self._stored[index]
+        if not entry.sharded_like:
+            return torch.empty(entry.shape, dtype=parse_dtype(entry.dtype), device=device)
+        return torch.empty_like(dtensors.placeholder(entry, self._template(entry)), device=device)
 
 
 def _is_transient(error: Exception) -> bool:
@@ -353,9 +420,13 @@ def _shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
     return identity(shard) if has_plain_data(shard) else None
 
 
+def _has_standard_load(module: torch.nn.Module) -> bool:
+    return type(module).load_state_dict is torch.nn.Module.load_state_dict
+
+
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
     """Load a module strictly, except for keys that it saves but cannot load, such as those of a quantized layer."""
-    if type(module).load_state_dict is not torch.nn.Module.load_state_dict:
+    if not _has_standard_load(module):
         module.load_state_dict(state)
         return
     missing, unexpected = module.load_state_dict(state, strict=False)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import bisect
 import collections
 import functools
+import itertools
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -21,11 +22,16 @@ from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import CheckpointError, StateError
 from reknit.runtime.large_buffers import Buffer
 
-from . import dtensors
-from .checksums import device_checksums
-from .snapshots.parts import Part, locate, loss_history_of
+from . import dtensors, shard_table
+from .blocks import Block, expected_holders
+from .checksums import RunningChecksum
+from .snapshots.parts import Part, is_reshardable, locate, loss_history_of
+
+T = TypeVar("T")
 
 _READ_THREADS = 4
+_PIECE_BYTES = 4 * 1024 * 1024  # The part of a tensor that one thread has in memory.
+_CACHE_BYTES = 128 * 1024 * 1024
 
 
 class Source(Protocol):
@@ -48,24 +54,25 @@ class Source(Protocol):
 class SavedState:
     """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
 
-    Each tensor is read and verified once, and is then kept until :meth:`close`, because nested loops restore the state
-    several times. If the world size has increased, each additional rank loads the values of rank ``rank %
-    saved_world_size``.
+    :meth:`verify` finds damage before any object is changed, but keeps only a bounded amount of data. The remaining
+    tensors are read and verified again whenever they are loaded. If the world size has increased, each additional rank
+    loads the values of rank ``rank % saved_world_size``.
 
     Args:
         source: The snapshot or checkpoint.
         rank: This rank.
-        world_size: The current world size.
+        world_size: The current world size, or None to read any shards regardless of it.
 
     Raises:
         CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: Source, rank: int, world_size: int) -> None:
+    def __init__(self, source: Source, rank: int, world_size: int | None) -> None:
         self._source = source
         self._new_world_size = world_size
         self._segments = locate(source.parts)
-        self._verified: dict[tuple[int, int], Buffer] = {}
+        self._cache: dict[StoredTensor, dict[Block, torch.Tensor]] = {}
+        self._shard_tables: dict[int, dict[str, StoredTensor]] = {}
         self.header = source.parts[0]
         self.losses = loss_history_of(source.parts)
         self.step = source.parts[0].step
@@ -73,28 +80,10 @@ class SavedState:
         self.resized = world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)
-        self._shards: dict[str, dict[object, StoredTensor]] = collections.defaultdict(dict)
-        self.is_reshardable = len({part.replicated_digest for part in source.parts}) == 1
-        is_sharded = any(stored.sharded_like for stored in self.description.tensors)
-        if self.resized and is_sharded:
-            self._collect_shards()
+        self.is_reshardable = is_reshardable(source.parts)
         # A loader's worker processes would otherwise keep the tensors in memory after this rank has freed them.
         close = weakref.WeakMethod(self.close)
         os.register_at_fork(after_in_child=lambda: (method := close()) and method())
-
-    def _collect_shards(self) -> None:
-        for rank in range(self.world_size):
-            description = read_description(self._source, rank)
-            parameters = {description.tensors[index].path for index in description.parameters}
-            for stored in (stored for stored in description.tensors if stored.sharded_like):
-                other = self._shards[stored.path].setdefault((stored.global_offset, stored.shape), stored)
-                # The stages of a pipeline can use the same names for different parameters.
-                self.is_reshardable &= other.checksum == stored.checksum or stored.path not in parameters
-
-    @property
-    def bytes_read(self) -> int:
-        """The size of the tensors that have been read so far."""
-        return sum(map(len, self._verified.values()))
 
     def check_world_size(self) -> None:
         """Raise ``StateError`` if the world size has changed and the state cannot be redistributed."""
@@ -105,8 +94,27 @@ class SavedState:
                 hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
             )
 
-    def fetch(self, templates: Callable[[], Mapping[str, Any]]) -> None:
-        """Read and verify the tensors that this rank needs, so that damage is found before anything is restored.
+    def needed_tensors(self, own_block: Callable[[StoredTensor], Block | None]) -> list[StoredTensor]:
+        """Return the nonempty tensors and shards that this rank loads.
+
+        Args:
+            own_block: Returns this rank's new shard of a saved DTensor, or None if that is not known yet.
+        """
+        needed = []
+        blocks: dict[tuple[str, tuple[int, ...]], Block | None] = {}
+        for stored in self.description.tensors:
+            if not (self.resized and stored.sharded_like):
+                needed.append(stored)
+                continue
+            layout = stored.sharded_like, stored.global_shape
+            if layout not in blocks:
+                blocks[layout] = own_block(stored)
+            if self.is_reshardable and (block := blocks[layout]) is not None:
+                needed += self._find_shards(stored, block)
+        return [stored for stored in needed if stored.size]
+
+    def verify(self, templates: Callable[[], Mapping[str, Any]]) -> int:
+        """Verify the tensors that this rank needs, and return their size in bytes.
 
         Args:
             templates: Returns the live DTensors by path, which determine the shards to read after a resize.
@@ -114,56 +122,119 @@ class SavedState:
         Raises:
             CheckpointError: If no intact copy of a tensor can be read.
         """
-        needed, templates = [], functools.cache(templates)
-        for stored in self.description.tensors:
-            if not (self.resized and stored.sharded_like):
-                needed.append(stored)
-            elif (template := templates().get(stored.sharded_like)) is not None:
-                needed += dtensors.needed_shards(stored, template, self.shards(stored))
+        templates = functools.cache(templates)
+
+        def own_block(stored: StoredTensor) -> Block | None:
+            template = templates().get(stored.sharded_like)
+            return None if template is None else dtensors.own_block(dtensors.placeholder(stored, template))
+
+        needed = self.needed_tensors(own_block)
+        # Keeping the smallest tensors saves the most requests.
+        by_size = sorted(needed, key=lambda stored: stored.size)
+        totals = list(itertools.accumulate(stored.size for stored in by_size))
+        cached = set(by_size[: bisect.bisect_right(totals, _CACHE_BYTES)])
+
+        def check(stored: StoredTensor) -> None:
+            if stored not in cached:
+                self._stream(stored, lambda *_: None)
+                return
+            pieces: dict[Block, torch.Tensor] = {}
+            self._stream(stored, lambda piece, block: pieces.update({block: piece}))
+            self._cache[stored] = pieces
+
         pool = ThreadPoolExecutor(_READ_THREADS, "reknit-read")
         try:
-            collections.deque(pool.map(self._bytes, [stored for stored in needed if stored.size]), maxlen=0)
+            in_stored_order = sorted(needed, key=lambda stored: (stored.segment, stored.offset))
+            collections.deque(pool.map(check, in_stored_order), maxlen=0)
         finally:
             pool.shutdown(cancel_futures=True)
+        return sum(stored.size for stored in needed)
 
     def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a saved tensor as a new CPU tensor.
-
-        Raises:
-            CheckpointError: If no intact copy of the tensor can be read.
-        """
-        # Kernels may round differently at another alignment, so the tensor gets memory from torch's allocator.
+        """Return a stored tensor or shard as a new CPU tensor. Raises ``CheckpointError`` if no copy is intact."""
         tensor = torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
-        if stored.size:
-            tensor.view(-1).view(torch.uint8).copy_(torch.from_numpy(self._bytes(stored)))
+        self._stream(stored, functools.partial(dtensors.copy_overlap, tensor, Block.of(stored)))
         return tensor
 
-    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
-        """Return the stored shards of a DTensor that this rank may need."""
-        return list(self._shards[stored.path].values()) if self.resized else [stored]
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a saved tensor into a tensor of the same global shape. Either of them may be sharded.
+
+        Raises:
+            CheckpointError: If no intact copy of the data can be read. The contents of the target are then undefined.
+            StateError: If the saved ranks did not have all of the data.
+        """
+        wanted = dtensors.own_block(target)
+        shards = self._find_shards(stored, wanted)
+        if sum(Block.of(shard).intersect(wanted).numel for shard in shards) != wanted.numel:
+            raise StateError(f"the saved shards of {stored.path} do not cover this rank's shard")
+        for shard in shards:
+            self._stream(shard, functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted))
 
     def close(self) -> None:
         """Close the snapshot or checkpoint that was being read, and free the tensors."""
-        self._verified.clear()
+        self._cache.clear()
+        self._shard_tables.clear()
         self._source.close()
 
-    def _bytes(self, stored: StoredTensor) -> Buffer:
-        location = stored.segment, stored.offset
-        if location not in self._verified:
-            self._verified[location] = first_intact(
-                self._source,
-                stored.path,
-                functools.partial(self._read_slices, stored),
-                functools.partial(has_checksum, stored),
-            )
-        return self._verified[location]
+    def _find_shards(self, stored: StoredTensor, wanted: Block) -> list[StoredTensor]:
+        """Return the saved shards of a tensor that overlap a block.
 
-    def _read_slices(self, stored: StoredTensor, copy: int) -> Buffer:
-        slices = self._segments[stored.segment]
-        first = bisect.bisect_right(slices, stored.offset, key=lambda entry: entry[1].start) - 1
+        The grid only determines the order of the search, so the result is also correct for unknown placements.
+        """
+        if not wanted.numel:
+            return []
+        if not (self.resized and stored.sharded_like):
+            return [stored]
+        grid = self.description.grids[stored.sharded_like]
+        found: dict[Block, StoredTensor] = {}
+        missing = wanted.numel
+        for rank in itertools.chain(expected_holders(grid, stored.global_shape, wanted), range(self.world_size)):
+            shard = self._shard_table(rank).get(stored.path)
+            if shard is None or (block := Block.of(shard)) in found:
+                continue
+            if overlap := block.intersect(wanted).numel:
+                found[block] = shard
+                missing -= overlap
+            if missing <= 0:
+                break
+        return list(found.values())
+
+    def _shard_table(self, rank: int) -> dict[str, StoredTensor]:
+        if rank not in self._shard_tables:
+            self._shard_tables[rank] = read_shard_table(self._source, rank)
+        return self._shard_tables[rank]
+
+    def _stream(self, stored: StoredTensor, consume: Callable[[torch.Tensor, Block], None]) -> None:
+        """Pass each piece of a tensor to ``consume``. After a damaged copy, the pieces of the next copy follow."""
+        if (pieces := self._cache.get(stored)) is not None:
+            for block, piece in pieces.items():
+                consume(piece, block)
+            return
+        dtype = parse_dtype(stored.dtype)
+
+        def read_copy(copy: int) -> int:
+            checksum = RunningChecksum(device_checksum=stored.device_checksum)
+            offset = stored.offset
+            for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
+                size = block.numel * dtype.itemsize
+                data = self._read_segment(stored.segment, offset, size, copy)
+                if len(data) != size:
+                    raise CheckpointError(f"the saved copy of {stored.path} is truncated")
+                checksum.update(data)
+                consume(torch.from_numpy(data).view(dtype).view(block.shape), block)
+                offset += size
+            return checksum.value()
+
+        if stored.size:
+            first_intact(self._source, stored.path, read_copy, lambda checksum: checksum == stored.checksum)
+
+    def _read_segment(self, segment: int, offset: int, size: int, copy: int) -> Buffer:
+        slices = self._segments[segment]
+        first = bisect.bisect_right(slices, offset, key=lambda entry: entry[1].start) - 1
         pieces = []
         for rank, one in slices[first:]:
-            start, end = max(stored.offset, one.start), min(stored.offset + stored.size, one.start + one.size)
+            start = max(offset, one.start)
+            end = min(offset + size, one.start + one.size)
             if start >= end:
                 break
             pieces.append(self._source.read(rank, one.offset + start - one.start, end - start, copy))
@@ -172,28 +243,36 @@ class SavedState:
 
 def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
     """Return whether the bytes of a saved tensor are intact. This function uses no accelerator."""
-    if stored.device_checksum:
-        return device_checksums([torch.from_numpy(data)]) == [stored.checksum]
-    return xxhash.xxh3_64_intdigest(data.data) == stored.checksum
+    checksum = RunningChecksum(device_checksum=stored.device_checksum)
+    checksum.update(data)
+    return checksum.value() == stored.checksum
 
 
 def read_description(source: Source, rank: int) -> Description:
     """Read and verify the metadata that a rank has saved. Raises ``CheckpointError`` if it is damaged."""
     part = source.parts[rank]
-    size = part.description_size or part.size - part.description_offset
-    data = first_intact(
-        source,
-        f"the metadata of rank {rank}",
-        functools.partial(source.read, rank, part.description_offset, size),
-        lambda data: part.description_digest == xxhash.xxh3_64_intdigest(data.data),
-    )
-    description: Description = msgpack_codec.decode(data.data, Description)
+    data = _read_metadata(source, rank, part.description_offset, part.description_size, part.description_digest)
+    description: Description = msgpack_codec.decode(data, Description)
     return description
 
 
-def first_intact(
-    source: Source, name: str, read: Callable[[int], Buffer], is_intact: Callable[[Buffer], bool]
-) -> Buffer:
+def read_shard_table(source: Source, rank: int) -> dict[str, StoredTensor]:
+    """Read and verify the shards that a rank has saved, by path. Raises ``CheckpointError`` if the table is damaged."""
+    part = source.parts[rank]
+    offset = part.description_offset + part.description_size
+    return shard_table.decode(_read_metadata(source, rank, offset, part.shard_table_size, part.shard_table_digest))
+
+
+def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: int) -> memoryview:
+    return first_intact(
+        source,
+        f"the metadata of rank {rank}",
+        lambda copy: source.read(rank, offset, size, copy).data,
+        lambda data: xxhash.xxh3_64_intdigest(data) == digest,
+    )
+
+
+def first_intact(source: Source, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]) -> T:
     """Return the first copy of some data that is intact, and raise ``CheckpointError`` if there is none."""
     problem = ""
     for copy in range(source.copies):

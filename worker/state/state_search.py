@@ -136,11 +136,11 @@ class StateSearch:
         try:
             saved = SavedState(source, self._group.rank, self._group.size)
             if saved.header.training == self._trainings.number:
-                saved.fetch(lambda: dict(items.sharded_tensors()))
+                size = saved.verify(lambda: dict(items.sharded_tensors()))
+                _log.debug("state verified", step=saved.step, rank=self._group.rank, bytes=size)
         except CheckpointError:
             source.close()
             raise
-        _log.debug("state read", step=saved.step, rank=self._group.rank, bytes=saved.bytes_read)
         return saved
 
     def _from_memory(self, copies: list[Copy], read: _Read) -> FromSnapshot | None:

@@ -31,6 +31,13 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     device_offset: int = 0  # The index of the device, relative to that of `Items.accelerator()`.
 
 
+class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
+    """The ranks that together hold one replica of the DTensors that have a certain mesh and placements."""
+
+    splits: tuple[tuple[int, int], ...]  # The tensor dimension and the number of chunks, with the coarsest split first.
+    ranks: tuple[int, ...]  # In the row-major order of the splits.
+
+
 class Description(msgspec.Struct, frozen=True, kw_only=True):
     """The tensor metadata, non-tensor state and loop position of one rank."""
 
@@ -38,6 +45,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
     position: bytes = b""  # An encoded `frames.Position`.
     parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
+    grids: dict[str, ShardGrid] = {}  # By `StoredTensor.sharded_like`.
+    aliases: dict[str, int] = {}  # The further paths of tied DTensors. A rank with an empty shard stores each path.
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
     configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
     optimizers: dict[str, SavedOptimizer] = {}

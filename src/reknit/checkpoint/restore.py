@@ -113,6 +113,21 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
     return Restored(reader.manifest, layout, memory, reader.index.script)
 
 
+def open_verified(path: Path) -> CheckpointReader:
+    """Verify all data of a checkpoint without keeping it. Raise `CheckpointError` if a file is missing or damaged."""
+    reader = CheckpointReader(path)
+    total = reader.index.layout.total
+
+    def check(first: int) -> None:
+        block = np.empty(BLOCK_BYTES, np.uint8).data
+        for at in range(first, min(first + _READ_BYTES, total), BLOCK_BYTES):
+            reader.read(at, block[: total - at])
+
+    with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
+        list(pool.map(check, range(0, total, _READ_BYTES)))
+    return reader
+
+
 def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
     first = 0
     end = 0
@@ -126,8 +141,8 @@ def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
 
 def latest_state(
     checkpoint_dir: Path | str, job: str, *, run: str = "", resume: bool = False, after: str = ""
-) -> tuple[Restored | None, tuple[str, ...]]:
-    """Read a job's latest valid checkpoint into memory.
+) -> tuple[CheckpointReader | None, tuple[str, ...]]:
+    """Find and verify a job's latest valid checkpoint.
 
     Only checkpoints of `run` are considered. With `resume`, so are those of the run `after` and of the runs that it was
     resumed from. `after` defaults to the run that saved the latest checkpoint.
@@ -138,4 +153,4 @@ def latest_state(
     Raises:
         CheckpointError: If checkpoints exist but none is usable.
     """
-    return read_latest(checkpoint_dir, job, read_checkpoint, run=run, resume=resume, after=after)
+    return read_latest(checkpoint_dir, job, open_verified, run=run, resume=resume, after=after)

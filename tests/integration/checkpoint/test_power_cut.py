@@ -46,7 +46,7 @@ def resumable_step(directory: Path) -> int:
     if restored is None:
         return 0
     model = Model(-1)
-    load(Tracked(model=model), restored.layout, restored.memory)
+    load(Tracked(model=model), restored.index.layout, restored.read)
     assert model.encoded_step() == restored.manifest.step
     return restored.manifest.step
 

@@ -145,13 +145,16 @@ def build(case, calls):
 
 def restart(case, calls, models, orders, *, restore):
     buckets = orders.read() if restore else {}
-    saved = copy.deepcopy([(model.state_dict(), module_extras.read(model, gradients=True)) for model in models.values()])
+    saved = copy.deepcopy(
+        [(model.state_dict(), module_extras.read(model, gradients=True)) for model in models.values()]
+    )
     models, orders = build(case, calls)
     orders.restore(buckets)
     for model, (weights, extras) in zip(models.values(), saved, strict=True):
         model.load_state_dict(weights)
         module_extras.load_flags(model, extras)
-        module_extras.load_gradients(model, extras, module_extras.clear_gradients(model))
+        views = module_extras.clear_gradients(model)
+        module_extras.load_gradients(model, extras, views, lambda name, to, saved=extras: to.copy_(saved["grad"][name]))
     return models, orders
 
 

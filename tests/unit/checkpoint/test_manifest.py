@@ -48,7 +48,7 @@ def test_latest_checkpoint_is_found_and_restores_state(tmp_path: Path) -> None:
     assert restored is not None
     assert skipped == ()
     model = Model(0)
-    load(Tracked(model=model), restored.layout, restored.memory)
+    load(Tracked(model=model), restored.index.layout, restored.read)
     assert model.encoded_step() == 30
     assert restored.manifest.chain == 7
 

@@ -8,6 +8,7 @@ it from that worker.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import time
 from collections.abc import Callable
 
@@ -18,7 +19,8 @@ from reknit.checkpoint import restore
 from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.restore import Restored
+from reknit.checkpoint.restore import CheckpointReader
+from reknit.checkpoint.storage import is_outage
 from reknit.events import CheckpointRestored
 from reknit.runtime import log
 from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
@@ -139,7 +141,7 @@ class Restorer:
                 f"{driver.state.training_step}",
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
-        found: Restored | None = None
+        found: CheckpointReader | None = None
         skipped: tuple[str, ...] = ()
         done = 0 if position > 0 or driver.state.weights_corrupted else self._done
         try:
@@ -171,8 +173,8 @@ class Restorer:
             script_misuse.print_notice(message)
         if found is not None:
             step, chain = self._resume_step(found.manifest), found.manifest.chain
-            serialization.load(self._tracked, found.layout, found.memory)
-            self.script = found.script
+            serialization.load(self._tracked, found.index.layout, functools.partial(self._read, found))
+            self.script = found.index.script
             self._warn_if_schedule_is_outdated(found.manifest, step)
             self._flat.commit_buffers()
         # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
@@ -193,7 +195,21 @@ class Restorer:
         driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain
 
-    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[Restored | None, tuple[str, ...]]:
+    def _read(self, checkpoint: CheckpointReader, offset: int, target: memoryview) -> None:
+        """Read from a verified checkpoint, and wait during an outage as ``wait_for_latest_state`` does."""
+        while True:
+            try:
+                checkpoint.read(offset, target)
+                return
+            except CheckpointError as error:
+                if not is_outage(error):
+                    raise
+                _log.warning("failed to read the checkpoint; retrying", error=str(error))
+                self.store_error = str(error)
+                time.sleep(_RETRY_PAUSE)
+                self.store_error = ""
+
+    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[CheckpointReader | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
 
         ``earlier_error`` is reported at once, because the first attempt can take minutes to fail.
@@ -287,7 +303,7 @@ class Restorer:
 
 def wait_for_latest_state(
     directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
-) -> tuple[Restored | None, tuple[str, ...]]:
+) -> tuple[CheckpointReader | None, tuple[str, ...]]:
     """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
 
     An exception would reach the script and count as its failure, which can fail the run. ``on_error`` receives the

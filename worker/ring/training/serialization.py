@@ -22,7 +22,7 @@ from reknit.checkpoint.tensor_layout import Layout
 from reknit.runtime.errors import StateError
 from reknit.worker.process import script_misuse
 from reknit.worker.state import capture as serializer
-from reknit.worker.state.checkpoints.layout import FlatState, flat_layout
+from reknit.worker.state.checkpoints.layout import FlatState, ReadRange, flat_layout
 from reknit.worker.state.restore import Restorer
 from reknit.worker.state.tensor_bytes import raw
 
@@ -77,7 +77,7 @@ def capture(tracked: Tracked) -> Capture:
     )
 
 
-def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
+def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     """Load a serialized state into the tracked objects, so that they are bitwise identical to the saved ones.
 
     Parameters are copied in place, and ``.grad`` is unchanged.
@@ -93,7 +93,7 @@ def load(tracked: Tracked, layout: Layout, memory: Memory) -> None:
         )
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)
-    saved = FlatState(skeleton, layout, memory, has_accelerator=tracked.items.accelerator() is not None)
+    saved = FlatState(skeleton, layout, data, has_accelerator=tracked.items.accelerator() is not None)
     restorer = Restorer(tracked.items, saved)
     ring = restorer.decode(skeleton.items[RING][1])
     for name, optimizer in tracked.others.items():

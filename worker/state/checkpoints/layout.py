@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
+import numpy as np
 import torch
 
 from reknit.checkpoint.description import Description, StoredTensor
@@ -12,6 +13,13 @@ from reknit.checkpoint.part_layout import encode_skeleton
 from reknit.checkpoint.skeleton import SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
 from reknit.runtime.errors import StateError, parsing
+from reknit.worker.state import dtensors
+from reknit.worker.state.blocks import Block
+
+ReadRange = Callable[[int, memoryview], None]
+"""Fills a buffer with the bytes of a state that start at an offset."""
+
+_PIECE_BYTES = 16 * 1024 * 1024
 
 
 def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
@@ -32,12 +40,12 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
 
 
 class FlatState:
-    """Reads a state with a :func:`flat_layout` from memory. It is a source for ``restore.Restorer``.
+    """Reads a state with a :func:`flat_layout`. It is a source for ``restore.Restorer``.
 
     Args:
         skeleton: The decoded skeleton of ``layout``.
         layout: The position of each tensor.
-        memory: The bytes of the state.
+        data: The bytes of the state, or a function that reads them.
         has_accelerator: If false, tensors stay on the CPU even if they were saved from an accelerator.
     """
 
@@ -45,12 +53,18 @@ class FlatState:
 
     @parsing("the metadata of the state")
     def __init__(
-        self, skeleton: Skeleton, layout: Layout, memory: memoryview | bytearray | bytes, *, has_accelerator: bool
+        self,
+        skeleton: Skeleton,
+        layout: Layout,
+        data: memoryview | bytearray | bytes | ReadRange,
+        *,
+        has_accelerator: bool,
     ) -> None:
         layout.check()
-        self._memory = memoryview(memory).cast("B")
-        if len(self._memory) < layout.total:
-            raise StateError(f"the buffer has {len(self._memory)} bytes, but the state needs {layout.total}")
+        self._data = data if callable(data) else memoryview(data).cast("B")
+        if isinstance(self._data, memoryview) and len(self._data) < layout.total:
+            raise StateError(f"the buffer has {len(self._data)} bytes, but the state needs {layout.total}")
+        self._buffer = np.empty(_PIECE_BYTES, np.uint8).data
         entries = [layout.entries[saved.shards[0][0]] for saved in skeleton.tensors]
         tensors = tuple(
             StoredTensor(
@@ -65,18 +79,27 @@ class FlatState:
             )
             for saved, entry in zip(skeleton.tensors, entries, strict=True)
         )
-        self.description = Description(tensors=tensors, items=skeleton.items)
+        self.description = Description(tensors=tensors, items=skeleton.items, optimizers=skeleton.optimizers)
 
-    def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a saved tensor as a new CPU tensor."""
-        tensor = torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
-        if stored.size:
-            data = self._memory[stored.offset : stored.offset + stored.size]
-            # The copy avoids a NumPy view of the tensor, which would prevent it from being resized later.
-            source = torch.frombuffer(bytearray(data) if data.readonly else data, dtype=torch.uint8)
-            tensor.view(-1).view(torch.uint8).copy_(source)
-        return tensor
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a saved tensor into a tensor of the same global shape, which may be sharded."""
+        dtype = parse_dtype(stored.dtype)
+        wanted = dtensors.own_block(target)
+        offset = stored.offset
+        for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
+            size = block.numel * dtype.itemsize
+            if block.intersect(wanted).numel:
+                piece = torch.frombuffer(self._read(offset, size), dtype=torch.uint8).view(dtype).view(block.shape)
+                dtensors.copy_overlap(dtensors.local(target), wanted, piece, block)
+            offset += size
 
-    def shards(self, stored: StoredTensor) -> list[StoredTensor]:
-        """Return the only shard of a tensor."""
-        return [stored]
+    def _read(self, offset: int, size: int) -> memoryview:
+        """Return a range of the state until the next call. It is writable, as torch expects."""
+        buffer = self._buffer[:size]
+        if not isinstance(self._data, memoryview):
+            self._data(offset, buffer)
+        elif self._data.readonly:
+            buffer[:] = self._data[offset : offset + size]
+        else:
+            return self._data[offset : offset + size]
+        return buffer

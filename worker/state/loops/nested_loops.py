@@ -308,7 +308,7 @@ class Loops:
         """Restore the named items before the first loop starts, and return whether there is a saved state."""
         if self._saved is not None:
             self._items.check_saved(self._saved.description.items, names)
-            Restorer(self._items, self._saved).restore(names)
+            Restorer(self._items, self._saved, self._options.skip_restore_check).restore(names)
         return self._saved is not None
 
     @property
@@ -594,7 +594,7 @@ class Loops:
         ):  # It has been loaded already, and would resume in the next epoch again.
             names -= {name for name in iterated if self._items.values[name] is loop.iterable}
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}))
-        restorer = Restorer(self._items, saved)
+        restorer = Restorer(self._items, saved, self._options.skip_restore_check)
         restorer.restore(names)
         check_restored(self._items, saved, names - iterated - self._options.skip_restore_check, group)
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
@@ -625,7 +625,7 @@ class Loops:
         names = self._saved.description.items.keys() - {LOOPS}
         if self._saved.resized or self._values["iterable"] is None:
             names -= set(self._values.get("iterable_names", ()))  # Its loop decides whether the position is valid.
-        Restorer(self._items, self._saved).restore(names, ignore_errors=True)
+        Restorer(self._items, self._saved, self._options.skip_restore_check).restore(names, ignore_errors=True)
 
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""

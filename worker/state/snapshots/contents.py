@@ -10,9 +10,11 @@ import torch
 import xxhash
 
 from reknit.checkpoint.description import Description
+from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 from reknit.runtime import msgpack_codec
 from reknit.runtime.large_buffers import Buffer
+from reknit.worker.state import shard_table
 from reknit.worker.state.capture import CapturedState
 from reknit.worker.state.checksums import checksums, uses_device_checksum
 from reknit.worker.state.group import Group
@@ -97,27 +99,8 @@ class PartContents:
             tensors=tuple(stored),
             position=position,
         )
-        self._encoded = msgpack_codec.encode(self._description)
-        private = slices.pop()
-        slices.append(msgspec.structs.replace(private, size=private.size + aligned(len(self._encoded))))
-        self.part = msgspec.structs.replace(
-            header,
-            slices=tuple(slices),
-            replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()),
-            description_offset=private.offset + private.size,
-            description_size=len(self._encoded),
-            description_digest=xxhash.xxh3_64_intdigest(self._encoded),
-            size=private.offset + slices[-1].size,
-        )
-
-    @property
-    def first_shard_digest(self) -> int | None:
-        """A digest of the sharded parameters, if this rank has their first shards. Pipeline stages differ in it."""
-        parameters = (self._description.tensors[index] for index in self._description.parameters)
-        shards = [entry for entry in parameters if entry.sharded_like]
-        if not shards or any(any(entry.global_offset) for entry in shards):
-            return None
-        return xxhash.xxh3_64_intdigest(repr([entry.checksum for entry in shards]).encode())
+        header = msgspec.structs.replace(header, replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()))
+        self.part, self._encoded = append_metadata(header, slices, self._description)
 
     @property
     def pinning_device(self) -> torch.device | None:
@@ -139,3 +122,31 @@ class PartContents:
         staging.copy(self._tensors, [piece for key, piece in pieces.items() if key not in present], buffer)
         buffer.data[self.part.description_offset :][: len(self._encoded)] = self._encoded
         return WrittenPart(self.part, self._description, buffer), frozenset(pieces)
+
+
+def append_metadata(header: Part, slices: Sequence[Slice], description: Description) -> tuple[Part, bytes]:
+    """Return the complete header of a part whose tensors fill ``slices``, and the metadata that follows them."""
+    encoded = msgpack_codec.encode(description)
+    table = shard_table.encode(description)
+    *shared, private = slices
+    extended = msgspec.structs.replace(private, size=private.size + aligned(len(encoded) + len(table)))
+    part = msgspec.structs.replace(
+        header,
+        slices=(*shared, extended),
+        first_shard_digest=_first_shard_digest(description),
+        description_offset=private.offset + private.size,
+        description_size=len(encoded),
+        description_digest=xxhash.xxh3_64_intdigest(encoded),
+        shard_table_size=len(table),
+        shard_table_digest=xxhash.xxh3_64_intdigest(table),
+        size=private.offset + extended.size,
+    )
+    return part, encoded + table
+
+
+def _first_shard_digest(description: Description) -> int | None:
+    parameters = (description.tensors[index] for index in description.parameters)
+    shards = [entry for entry in parameters if entry.sharded_like]
+    if not shards or any(any(entry.global_offset) for entry in shards):
+        return None
+    return xxhash.xxh3_64_intdigest(repr([entry.checksum for entry in shards]).encode())

@@ -6,6 +6,7 @@ import mmap
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -20,6 +21,7 @@ from .parts import Copy, Part
 
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)  # Seconds.
 _UNRESPONSIVE_PAUSE = 1.0  # Seconds between attempts to reach a node that does not respond.
+_FAULT_AROUND = 64 * 1024  # The bytes around an accessed page that Linux also maps.
 
 
 class MemorySource:
@@ -40,7 +42,7 @@ class MemorySource:
         self.copies = max(map(len, self._copies))
         # A private mapping shares the pages of the file, and is writable, as torch expects.
         self._mapped = {
-            copy.name: np.frombuffer(mmap.mmap(files[copy.name], 0, access=mmap.ACCESS_COPY), np.uint8)
+            copy.name: mmap.mmap(files[copy.name], 0, access=mmap.ACCESS_COPY)
             for copy in copies
             if copy.node == context.node
         }
@@ -53,7 +55,7 @@ class MemorySource:
         """Return a byte range of a rank's part. Raises ``CheckpointError`` if its node does not respond."""
         chosen = self._copies[rank][copy % len(self._copies[rank])]
         if chosen.node == self._context.node:
-            return self._mapped[chosen.name][DATA + offset : DATA + offset + size]
+            return _view(self._mapped[chosen.name], DATA + offset, size)
         data = np.empty(size, np.uint8)
         with self._locks[chosen.node]:
             if chosen.node not in self._errors:
@@ -92,3 +94,13 @@ class MemorySource:
                 if pause is None:
                     raise
                 time.sleep(pause)
+
+
+def _view(mapped: mmap.mmap, offset: int, size: int) -> Buffer:
+    """Return a range of a mapping, whose pages count toward the memory of this process only while it is in use."""
+    view = np.frombuffer(mapped, np.uint8)[offset : offset + size]
+    if len(view):
+        start = max(0, offset - offset % mmap.PAGESIZE - _FAULT_AROUND)
+        length = offset + size + _FAULT_AROUND - start
+        weakref.finalize(view, mapped.madvise, mmap.MADV_DONTNEED, start, length).atexit = False
+    return view

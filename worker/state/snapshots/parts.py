@@ -1,7 +1,8 @@
 """Defines the parts of a snapshot, and selects the snapshot to resume from.
 
 The bytes of the tensors are arranged in *segments*, one for each set of ranks that have identical tensors. Those ranks
-each store an equal *slice* of the segment. A rank's *part* consists of its slices, followed by its ``Description``.
+each store an equal *slice* of the segment. A rank's *part* consists of its slices, followed by its ``Description``
+and its table of DTensor shards.
 """
 
 from __future__ import annotations
@@ -31,6 +32,9 @@ class Part(StoredPart, frozen=True, kw_only=True):
     rank: int
     world_size: int
     snapshot: SnapshotId = (0, 0)
+    shard_table_size: int = 0  # The table follows the description; see `shard_table.py`.
+    shard_table_digest: int = 0
+    first_shard_digest: int | None = None  # Covers the sharded parameters, if this rank has their first shards.
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
     inside_accumulation: bool = False  # A rank had gradients that its optimizer had not applied yet.
@@ -58,6 +62,13 @@ class Part(StoredPart, frozen=True, kw_only=True):
 def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
     """Return the loss history of a snapshot, given all its parts."""
     return next((part.losses for part in parts if part.losses is not None), None)
+
+
+def is_reshardable(parts: Sequence[Part]) -> bool:
+    """Return whether all ranks of a snapshot hold replicas or shards of one model, unlike the stages of a pipeline."""
+    replicated = {part.replicated_digest for part in parts}
+    first_shards = {part.first_shard_digest for part in parts} - {None}
+    return len(replicated) == 1 and len(first_shards) <= 1
 
 
 class StepDigests(NamedTuple):

@@ -27,7 +27,7 @@ import torch
 
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
 from reknit.runtime import _torch_compat, msgpack_codec
-from reknit.runtime.errors import RESTART_MODE_HINT, StateError, WireError
+from reknit.runtime.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 
 _MAX_DEPTH = 60  # Each level uses five Python frames, and the recursion limit must leave room for the caller.
 _FACTORIES: dict[str, Any] = {
@@ -197,7 +197,7 @@ def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
         return encoded
     try:
         return _DECODERS[encoded[0]](encoded[1:], tensor)
-    except (StateError, WireError, torch.OutOfMemoryError, torch.AcceleratorError):
+    except (ReknitError, torch.OutOfMemoryError, torch.AcceleratorError):
         raise
     except Exception as error:  # Malformed input can make any of the constructors raise.
         raise WireError(f"malformed serialized state ({type(error).__name__}: {error})") from error

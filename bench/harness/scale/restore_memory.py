@@ -1,0 +1,238 @@
+"""The peak resident memory of real ranks that restore a model with FSDP2 and AdamW, as the kernel reports it.
+
+Most weights are frozen. On a CPU, the restored moments would otherwise hide a copy of the weights that is freed before
+they are allocated, whereas a job on GPUs would need host memory for it. No tensor is larger than 256 MiB.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import multiprocessing
+import os
+import secrets
+import socket
+import tempfile
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint  # DTensor would import it in each rank.
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from reknit.checkpoint.chunks import file_size, write_chunk
+from reknit.checkpoint.formats.weight_files import weight_files
+from reknit.checkpoint.manifest import (
+    INDEX_NUMBER,
+    StoredFile,
+    directory_name,
+    draft_manifest,
+    hash_file,
+    list_manifests,
+    write_manifest,
+)
+from reknit.checkpoint.restore import open_verified
+from reknit.checkpoint.tensor_layout import Index
+from reknit.config.child_process_env import Endpoint, RunContext
+from reknit.links.listener import Listener
+from reknit.links.peer_connection import SideServer
+from reknit.runtime import memfd
+from reknit.worker.process import agent_channel
+from reknit.worker.ring.training import serialization
+from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.state import dtensors
+from reknit.worker.state.capture import capture
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.checkpoints.source import CheckpointSource
+from reknit.worker.state.group import Group
+from reknit.worker.state.initial_state import initialize
+from reknit.worker.state.items import Items
+from reknit.worker.state.restore import Restorer
+from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.snapshots import transfer
+from reknit.worker.state.snapshots.contents import PartContents
+from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.memory_source import MemorySource
+from reknit.worker.state.snapshots.parts import Copy, Part
+from reknit.worker.state.tensor_bytes import raw
+from reknit.worker.state.verification.restore_check import check_restored
+
+from .cost import Cost
+
+T = TypeVar("T")
+
+_MIB = 2**20
+_TARGET_MIB = 256
+_RANKS = 2
+_SECRET = secrets.token_hex()
+_TRAINED_MIB = [32] * 4
+_FROZEN_MIB = [256] + [32] * 20
+_STATE_MIB = 3 * sum(_TRAINED_MIB) + sum(_FROZEN_MIB)
+_TIMEOUT = datetime.timedelta(minutes=2)
+
+
+def bytes_read() -> int:
+    """Return the number of bytes that this process has read from files."""
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+def _peak_mib() -> float:
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def _context(node: str, directory: str = "") -> RunContext:
+    return RunContext(endpoint=Endpoint(url=""), job="j", run="r", node=node, secret=_SECRET, checkpoint_dir=directory)
+
+
+def _run_rank(work: Callable[[Items, Group], T], store: str, size: int, rank: int, *, sharded: bool) -> T:
+    os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(size), GLOO_SOCKET_IFNAME="lo")
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", f"file://{store}", _TIMEOUT, rank=rank, world_size=size)
+    layers = [nn.Linear(4096, 64 * mib, bias=False, device="meta") for mib in _TRAINED_MIB + _FROZEN_MIB]
+    model = nn.Sequential(*layers)
+    model[len(_TRAINED_MIB) :].requires_grad_(False)
+    if sharded:
+        fully_shard(model, mesh=init_device_mesh("cpu", (size,)))
+    model.to_empty(device="cpu")
+    for parameter in model.parameters():
+        dtensors.local(parameter.detach()).zero_()
+    return work(Items({"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0)}), Group())
+
+
+def _on_ranks(size: int, work: Callable[[Items, Group], T], *, sharded: bool = True) -> list[T]:
+    context = multiprocessing.get_context("fork")
+    with tempfile.TemporaryDirectory() as directory, ProcessPoolExecutor(size, context) as pool:
+        run = functools.partial(_run_rank, work, f"{directory}/store", size, sharded=sharded)
+        return list(pool.map(run, range(size)))
+
+
+def _train(items: Items) -> None:
+    for parameter in items.values["model"].parameters():
+        dtensors.local(parameter.detach()).fill_(1)
+        parameter.grad = parameter.detach() if parameter.requires_grad else None
+    items.values["optimizer"].step()
+    items.values["optimizer"].zero_grad()
+
+
+def _save_ring(path: Path, items: Items, _: Group) -> None:
+    _train(items)
+    captured = serialization.capture(Tracked(**items.values))
+    data = np.zeros(captured.layout.total, np.uint8)
+    for entry, tensor in zip(captured.layout.entries, captured.tensors, strict=True):
+        data[entry.offset :][: entry.size] = raw(tensor)
+    path.mkdir(parents=True)
+    (path / "index-w.msgpack").write_bytes(Index(layout=captured.layout).encode())
+    digest = write_chunk(path / "chunk-00000-w.safetensors", data.data, [], lambda _: None, direct=False)
+    files = [
+        StoredFile(INDEX_NUMBER, *hash_file(path / "index-w.msgpack"), "w"),
+        StoredFile(0, file_size(len(data)), digest, "w"),
+    ]
+    draft = draft_manifest(
+        files, checkpoint="c", job="ring", run="r", step=1, generation=1, parent="", workers=1, finite=True
+    )
+    write_manifest(path, draft)
+
+
+def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> Part:
+    _train(items)
+    header = Part(step=1, rank=group.rank, world_size=group.size, snapshot=(1, 1))
+    contents = PartContents(capture(items, items.values), b"", header, group)
+    written, _ = contents.write(SnapshotFile(files[group.rank]).allocate(contents.part.size))
+    agent, _agent_end = agent_channel.pair()
+    checkpoints = Checkpoints(group, agent, _context("node0", directory))
+    checkpoints.start([written])
+    assert checkpoints.finish()
+    group.barrier()
+    return written.part
+
+
+def _restore(source: Source, items: Items, group: Group) -> None:
+    with contextlib.closing(SavedState(source, group.rank, group.size)) as saved:
+        saved.verify(lambda: dict(items.sharded_tensors()))
+        Restorer(items, saved).restore(items.values)
+        check_restored(items, saved, items.values, group)
+
+
+def _from_checkpoint(path: Path, items: Items, group: Group) -> None:
+    _restore(CheckpointSource(path), items, group)
+
+
+def _from_memory(parts: Sequence[Part], files: Sequence[int], items: Items, group: Group) -> None:
+    """Restore on a node that holds only the part of rank 0. A thread serves the other part over TCP."""
+
+    def serve(connection: socket.socket) -> None:
+        transfer.serve(connection, lambda *_: None, lambda name: os.dup(files[int(name)]), bytes, dict)
+
+    server = SideServer(transfer.PURPOSE, serve)
+    listener: Listener = Listener(
+        "j", "node1", _SECRET, "127.0.0.1", lambda: server.arrived(listener), share_memory=False
+    )
+    copies = [
+        Copy(part=part, name=str(part.rank), node=f"node{part.rank}", address=listener.address, last_step=1)
+        for part in parts
+    ]
+    with contextlib.closing(server), contextlib.closing(listener):
+        _restore(MemorySource(copies, {"0": files[0]}, _context("node0")), items, group)
+
+
+def _in_ring_mode(path: Path, items: Items, _: Group) -> None:
+    checkpoint = open_verified(path)
+    serialization.load(Tracked(**items.values), checkpoint.index.layout, checkpoint.read)
+
+
+def _initialize(path: Path, items: Items, group: Group) -> None:
+    initialize(items, str(path), weight_files(str(path)).digest(), group.is_true_on_all)
+
+
+def _observe(load: Callable[[Items, Group], None], items: Items, group: Group) -> tuple[float, float]:
+    """Return the peak memory in MiB besides the moments, and the bytes read relative to the rank's state."""
+    Path("/proc/self/clear_refs").write_text("5")  # Resets the peak to the current size.
+    memory_before = _peak_mib()
+    read_before = bytes_read()
+    load(items, group)
+    temporary = _peak_mib() - memory_before - 2 * sum(_TRAINED_MIB) / group.size
+    amplification = (bytes_read() - read_before) / (_STATE_MIB * _MIB / group.size)
+    assert len(items.values["optimizer"].state) == len(_TRAINED_MIB)
+    assert all(dtensors.local(parameter).min() == 1 for parameter in items.values["model"].parameters())
+    group.barrier()
+    return temporary, amplification
+
+
+def measure() -> list[Cost]:
+    """Return the costs for each source, at the saved world size and after a resize."""
+    torch.compiler.reset()  # This imports the compiler, which the optimizer would otherwise import in each rank.
+    files = [memfd.create("snapshot") for _ in range(_RANKS)]
+    costs = []
+    with tempfile.TemporaryDirectory() as directory:
+        parts = _on_ranks(_RANKS, functools.partial(_save, directory, files))
+        path = Path(str(list_manifests(Path(directory), "j")[0].path))
+        from_checkpoint = functools.partial(_from_checkpoint, path)
+        from_memory = functools.partial(_from_memory, parts, files)
+        ring_path = Path(directory, "ring", directory_name(1, "c"))
+        _on_ranks(1, functools.partial(_save_ring, ring_path), sharded=False)
+        in_ring_mode = functools.partial(_in_ring_mode, ring_path)
+        cases = {
+            "from a checkpoint of ring mode": (1, in_ring_mode),
+            "from a checkpoint": (_RANKS, from_checkpoint),
+            "from a checkpoint after a resize": (1, from_checkpoint),
+            "from memory": (_RANKS, from_memory),
+            "from memory after a resize": (1, from_memory),
+            "with --init-from": (1, functools.partial(_initialize, path)),
+        }
+        for name, (size, load) in cases.items():
+            results = _on_ranks(size, functools.partial(_observe, load), sharded=load is not in_ring_mode)
+            peaks, amplifications = zip(*results, strict=True)
+            subject = f"a rank that restores {_STATE_MIB // size:,} MiB {name}"
+            costs.append(Cost(f"MiB of temporary host memory of {subject}", round(max(peaks)), _TARGET_MIB))
+            if load is from_checkpoint:
+                costs.append(Cost(f"Bytes read by {subject}, relative to that state", max(amplifications), 2))
+    for file in files:
+        os.close(file)
+    return costs

@@ -1,0 +1,79 @@
+"""The geometry of rectangular blocks of a tensor. This module is pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from reknit.checkpoint.description import ShardGrid, StoredTensor
+
+
+class Block(NamedTuple):
+    """A rectangular part of a tensor, such as a shard."""
+
+    offset: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def whole(cls, shape: tuple[int, ...]) -> Block:
+        """Return the block that covers a tensor."""
+        return cls((0,) * len(shape), shape)
+
+    @classmethod
+    def of(cls, stored: StoredTensor) -> Block:
+        """Return the block that a stored tensor or shard holds."""
+        return cls(stored.global_offset, stored.shape) if stored.sharded_like else cls.whole(stored.shape)
+
+    @property
+    def numel(self) -> int:
+        """The number of elements."""
+        return math.prod(self.shape)
+
+    def intersect(self, other: Block) -> Block:
+        """Return the elements that are in both blocks. The result may be empty."""
+        starts = tuple(map(max, self.offset, other.offset))
+        ends = map(min, self._ends(), other._ends())
+        return Block(starts, tuple(max(0, end - start) for start, end in zip(starts, ends, strict=True)))
+
+    def within(self, outer: Block) -> tuple[slice, ...]:
+        """Return the index that selects this block from a tensor that holds ``outer``."""
+        corners = zip(self.offset, self._ends(), outer.offset, strict=True)
+        return tuple(slice(start - origin, end - origin) for start, end, origin in corners)
+
+    def split(self, max_numel: int) -> Iterator[Block]:
+        """Divide the block into nonempty blocks of at most ``max_numel`` elements that are consecutive in memory."""
+        if not self.numel:
+            return
+        if self.numel <= max_numel:
+            yield self
+            return
+        dim = next(dim for dim, size in enumerate(self.shape) if size > 1)
+        rows = max(1, max_numel // math.prod(self.shape[dim + 1 :]))
+        for start in range(0, self.shape[dim], rows):
+            yield from self.narrow(dim, start, rows).split(max_numel)
+
+    def narrow(self, dim: int, start: int, length: int) -> Block:
+        """Return up to ``length`` rows of a dimension, from the row ``start`` of this block."""
+        offset = list(self.offset)
+        shape = list(self.shape)
+        offset[dim] += min(start, shape[dim])
+        shape[dim] = max(0, min(length, shape[dim] - start))
+        return Block(tuple(offset), tuple(shape))
+
+    def _ends(self) -> list[int]:
+        return [start + size for start, size in zip(self.offset, self.shape, strict=True)]
+
+
+def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> list[int]:
+    """Return the ranks whose shards of a tensor overlap a nonempty block, if each split is that of ``torch.chunk``."""
+    cells = [(0, Block.whole(shape))]
+    for dim, count in grid.splits:
+        smaller = []
+        for number, cell in cells:
+            length = -(-cell.shape[dim] // count)
+            rows = cell.intersect(wanted).within(cell)[dim]
+            chunks = range(rows.start // length, -(-rows.stop // length))
+            smaller += [(number * count + chunk, cell.narrow(dim, chunk * length, length)) for chunk in chunks]
+        cells = smaller
+    return [grid.ranks[number] for number, _ in cells]
