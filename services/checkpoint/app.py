@@ -28,6 +28,7 @@ def main() -> None:
         about="tracks checkpoint requests, and deletes old checkpoints and the files of interrupted saves",
         initial=CheckpointState,
         decide=decide,
+        areas=("job", "checkpoint"),
         act=act,
         is_quiet=lambda _state: True,
     )

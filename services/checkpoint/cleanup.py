@@ -69,7 +69,9 @@ def clean_up_checkpoints(
     committed = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
     # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be saving until then.
     ended_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {run}
-    ended_runs |= _fenced_runs(records, term) - {run}
+    owners = {run_of(checkpoint) for _, checkpoint in directories if checkpoint not in committed}
+    owners.update(filter(None, (run_of_saver_claim(path.name) for path in entries)))
+    ended_runs |= _fenced_runs(records, term, among=owners - ended_runs - {run})
     _remove_saver_claims(entries, ended_runs)
     for (step, checkpoint), path in directories.items():
         if checkpoint in committed or has_manifest(path):
@@ -105,9 +107,9 @@ def _pin_if_requested(item: Listed, catalog: Catalog) -> Listed:
     return dataclasses.replace(item, pinned=True) if is_target else item
 
 
-def _fenced_runs(records: RunRecords, term: int | None) -> set[str]:
+def _fenced_runs(records: RunRecords, term: int | None, among: Collection[str]) -> set[str]:
     """Return the runs that can no longer commit. Their files may be the reason why the disk is full."""
-    return set() if term is None else records.runs_before(term)
+    return set() if term is None else records.runs_before(term, among)
 
 
 def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) -> None:

@@ -9,6 +9,7 @@ import functools
 import os
 import secrets
 import socket
+from collections.abc import AsyncIterator
 from typing import Any
 
 from reknit.bus.bus import Bus
@@ -19,6 +20,7 @@ from reknit.runtime.errors import ReknitError, UsageError
 from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import PROBE_DELAYS, PROBE_TIMEOUT, QUIET_TICK, TcpProbe, decide, is_quiet
+from .job_expiry import expire_periodically
 from .state import MembershipState
 
 NAME = "membership"
@@ -31,6 +33,13 @@ def main() -> None:
     """Run the service until SIGTERM."""
     proposer = f"{NAME}-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
     prober = TcpProber(proposer)
+
+    @contextlib.asynccontextmanager
+    async def beside(bus: Bus, _runner: object) -> AsyncIterator[None]:
+        async with prober.probes, Tasks() as tasks:
+            tasks.start(expire_periodically(bus))
+            yield
+
     service = Service(
         name=NAME,
         about="detects worker failures and publishes membership changes",
@@ -42,7 +51,7 @@ def main() -> None:
         disconnects=True,
         act=prober.act,
         span="verdict",
-        beside=lambda _bus, _runner: prober.probes,
+        beside=beside,
     )
     run_process(NAME, run_service(service))
 

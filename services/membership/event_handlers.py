@@ -125,12 +125,12 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             )
         case RingBroken() if event.generation == log_state.generation:
             return _broken(log_state, event)
-        case RingRecovered() if event.generation == log_state.generation:
-            return _reset_link_history(log_state)
+        case RingRecovered() if event.generation == log_state.generation and log_state.world is not None:
+            # An abridged replay omits the ledger record of this step.
+            return _committed(_reset_link_history(log_state), event.step)
         case StepsCommitted() if event.run == log_state.run:
             log_state = _reset_link_history(log_state) if event.generation == log_state.generation else log_state
-            log_state = change(log_state, worked_seconds=log_state.worked_seconds + event.seconds)
-            return change(log_state, has_committed=True, committed=max(log_state.committed, event.last + 1))
+            return _committed(change(log_state, worked_seconds=_worked_seconds(log_state, event)), event.last)
         case CheckpointRestored() if event.run == log_state.run:
             return _restored(log_state, event)
         case WorldChanged():
@@ -139,6 +139,19 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             log_state = change(log_state, targets_seq=max(seq, log_state.targets_seq))
             return change(log_state, targets=event.targets) if event.run == log_state.run else log_state
     return _apply_worker_event(log_state, event, seq)
+
+
+def _committed(log_state: LogState, step: int) -> LogState:
+    return dataclasses.replace(log_state, has_committed=True, committed=max(log_state.committed, step + 1))
+
+
+def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
+    """Return the duration of the run's steps. That of the steps before the first known record is an estimate."""
+    if log_state.worked_seconds:
+        return log_state.worked_seconds + record.seconds
+    earlier_steps = max(0, record.first - log_state.base)
+    recorded_steps = max(1, record.last + 1 - record.first)
+    return record.seconds * (1 + earlier_steps / recorded_steps)
 
 
 def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:

@@ -78,6 +78,8 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if not log_state.open or log_state.mode == "ring":
         return log_state
     before = log_state.attempts.latest
+    if before is None and isinstance(event, WorldChanged) and event.run == log_state.run:
+        log_state = _with_omitted_attempts(log_state, event)
     if isinstance(event, WorkerFailed) and event.rank >= 0:
         attempts = _record_failure(log_state.attempts, event)
     else:
@@ -98,6 +100,17 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if attempt.failure is not None and (before.is_running or before.failure is None):
         log_state = _handle_failure(log_state, attempt, attempt.failure)
     return log_state
+
+
+def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState:
+    """Adopt the totals of the attempts that precede the first known one, because the log may be abridged or new."""
+    attempts = dataclasses.replace(
+        log_state.attempts,
+        worked_seconds=world.worked_seconds,
+        restarts_without_progress=world.restarts_without_progress,
+        rollbacks=Rollbacks(world.numerical_checks),
+    )
+    return dataclasses.replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
 
 
 def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
@@ -559,6 +572,9 @@ def _world(
         removed=tuple(member.worker for member in suspects),
         awaiting=awaiting,
         restarts=log_state.restarts,
+        has_spares=not {member.node for member in members}.issuperset(log_state.attempts.ready),
+        worked_seconds=log_state.attempts.worked_seconds,
+        restarts_without_progress=log_state.attempts.restarts_without_progress,
         numerical_checks=log_state.attempts.rollbacks.checks,
         size_limits=log_state.attempts.size_limits,
         planned=planned,

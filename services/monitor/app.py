@@ -36,7 +36,7 @@ from .notifications.notification import Notification
 from .providers.provider import ProviderRequest
 from .providers.provision import Provisioner
 from .recovery_trace import RecoveryTrace
-from .state import View
+from .state import View, with_history
 
 _log = log.get("monitor")
 
@@ -85,6 +85,7 @@ async def _run() -> None:
         about="raises alerts and serves the dashboard, metrics and job status",
         initial=lambda job: View(Status(job), has_provider=bool(provision), instance_id=instance_id),
         decide=decide,
+        with_history=with_history,
         tick=0.25,
         is_quiet=is_quiet,
         quiet_tick=QUIET_TICK,

@@ -66,11 +66,13 @@ def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
     """Add the Prometheus metrics of one job. `now` is the current monotonic time."""
     summary = report(view.status, now)
     _add_progress(metrics, job, summary)
+    _add_workers_and_alerts(metrics, job, view, summary)
+    _add_reduction_servers(metrics, job, summary)
+    if view.is_abridged:
+        return  # Prometheus would take a partial count for a reset, and the full count for a burst.
     if view.status.mode == "ring":
         _add_step_totals(metrics, job, view)
     _add_totals(metrics, job, view)
-    _add_workers_and_alerts(metrics, job, view, summary)
-    _add_reduction_servers(metrics, job, summary)
     _add_goodput(metrics, job, view.report())
 
 

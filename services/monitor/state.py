@@ -131,6 +131,7 @@ class View:
     status: Status  # Derived from the event log and from heartbeats.
     history: History = dataclasses.field(default_factory=History)  # The job's history, for the dashboard.
     timeline: Timeline = dataclasses.field(default_factory=Timeline)  # The use of the job's time, for the report.
+    is_abridged: bool = False  # Whether `history`, `timeline` and `totals` still lack the old periodic events.
     traced: int = 0  # The number of the timeline's incidents that need no further trace.
     incidents: Incidents = dataclasses.field(default_factory=Incidents)  # Failures that are not resolved yet.
     signals: HealthSignals = dataclasses.field(
@@ -213,6 +214,26 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
     traced = view.traced if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(view, signals=signals, scalings=scalings, timeline=timeline, traced=traced)
+
+
+def with_history(view: View, complete: View | None) -> View:
+    """Return the monitor's state with the figures that need the whole log. `complete` is None while it is read."""
+    if complete is None:
+        return dataclasses.replace(view, is_abridged=True)
+    past = complete.status
+    nodes = {
+        name: dataclasses.replace(node, restarts=past.nodes.get(name, node).restarts)
+        for name, node in view.status.nodes.items()
+    }
+    return dataclasses.replace(
+        view,
+        is_abridged=False,
+        status=dataclasses.replace(view.status, computed_again=past.computed_again, worlds=past.worlds, nodes=nodes),
+        history=complete.history,
+        timeline=complete.timeline,
+        traced=complete.traced,
+        totals=complete.totals,
+    )
 
 
 def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from reknit.leases.state import AREAS as LEASE_AREAS
 from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import decide, is_quiet
@@ -16,6 +17,7 @@ def main() -> None:
         about=about,
         initial=ShardsState,
         decide=decide,
+        areas=(*LEASE_AREAS, "shards.planned", "checkpoint.restored"),
         tick=0.25,
         is_quiet=is_quiet,
         heartbeats=True,

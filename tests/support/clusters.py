@@ -108,7 +108,7 @@ class Cluster:
         """Wait for the event log's stream, and return its name."""
 
         def logs(found: dict[str, Any]) -> set[str]:
-            return set(found["streams"] or ()) - {"REKNIT-NEXT"}
+            return {name for name in found["streams"] or () if not name.startswith(("REKNIT-NEXT", "REKNIT-LEDGER"))}
 
         (name,) = logs(await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(logs(found))))
         return str(name)

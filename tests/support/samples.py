@@ -84,6 +84,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         world=events.WorldChanged(generation=3, run="r1", status="running"),
         requests=(events.JobScaled(workers=2), events.JobStopRequested()),
     ),
+    events.JobExpired(run="r1"),
     events.RunRefused(run="r1", reason="run r2 has replaced run r1"),
     events.RunEndRequested(run="r1", outcome="stopped", reason="requested by reknit stop"),
     events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),

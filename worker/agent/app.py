@@ -236,7 +236,7 @@ class Agent:
         self._state = replace(self._state, joined=seq)
         self._update_last_will(seq)
         await self._start_gossip(bus, seq)
-        await bus.follow(self._on_event, job=context.job, areas=subscriptions.for_agent(context.mode))
+        await bus.follow(self._on_event, job=context.job, areas=subscriptions.for_agent(context.mode), abridged=True)
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())

@@ -141,6 +141,8 @@ class _Handlers:
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)
+        if view.is_abridged:
+            return JSONResponse({"error": "the monitor is still reading the job's history"}, 503, headers=_LIVE)
         return JSONResponse(view.report() | {"state": state_of(view.status, live=self._jobs.live)}, headers=_LIVE)
 
     async def runs(self, request: Request) -> Response:

@@ -14,6 +14,8 @@ stream), `envelope` (event encoding), `follow` (subscribing to events) and `outb
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,20 +34,23 @@ from reknit.events import (
     WorkerHeartbeat,
     kind_of,
 )
-from reknit.events.subjects import ROOT, heartbeat_subject, job_and_area, valid_name
+from reknit.events.subjects import LEDGER_KIND, ROOT, heartbeat_subject, job_and_area, narrow, valid_name
 from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError, WireError
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, UsageError, WireError
 
+from .backlog import Backlog
 from .connection import Connection, Listener, RequestError
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog
-from .follow import LogSubscription, subjects
+from .follow import LogSubscription, MergedSubscription, subjects
 from .jetstream import StoredMessage
 from .key_login import KeyLogin
 from .nats_micro import ServiceDiscovery
-from .outbox import Outbox
+from .outbox import Outbox, OutboxMessage
+from .replay import is_restricted
 from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
+from .streams import LEDGER, LOG_NAME, LOG_SEQUENCE
 
 __all__ = ["Bus", "Received"]
 
@@ -66,7 +71,9 @@ class Bus:
         self._connection = connection
         self.endpoint = endpoint
         self._event_log = EventLog(connection, replicas=endpoint.replicas)
-        self._outbox = Outbox(self._event_log)
+        self._ledger = EventLog(connection, LEDGER, replicas=endpoint.replicas)
+        self._ledger.reads = self._event_log.reads  # The election of either leader interrupts all reads.
+        self._outbox = Outbox(self._append)
         self._follows: set[LogSubscription] = set()
         self._advisories = ServerAdvisories(connection)
         self._request_server = RequestServer(connection)
@@ -94,11 +101,16 @@ class Bus:
         bus = cls(connection, endpoint, source)
         try:
             await bus._advisories.elections(bus._event_log.reads.interrupt, bus._read_again)
-            await bus._event_log.ensure(deadline)
+            await bus._ensure_streams(deadline)
         except BaseException:
             await bus.close()
             raise
         return bus
+
+    async def _ensure_streams(self, deadline: float) -> None:
+        await self._event_log.ensure(deadline)
+        if not is_restricted(self._connection):  # Restricted clients rely on a service to create the stream.
+            await self._ledger.ensure(deadline)
 
     @property
     def client_id(self) -> int:
@@ -189,13 +201,22 @@ class Bus:
         event_log = self.event_log_id
         while True:
             try:
-                return await self._event_log.append(
-                    message.subject, message.data, message.headers, expect_last=expect_last, deadline=until
-                )
+                return await self._append(message, expect_last, until)
             except StaleWorld:
                 expect_last = await self._last_of_skipped(message.subject, expect_last or 0, until)
                 if not expect_last or self.event_log_id != event_log:
                     raise
+
+    async def _append(self, message: OutboxMessage, expect_last: int | None = None, deadline: float = math.inf) -> int:
+        stream = self._stream_of(message.subject)
+        headers = message.headers
+        if stream is self._ledger:
+            await self._event_log.confirm(deadline)
+            headers = {**headers, LOG_NAME: self._event_log.name, LOG_SEQUENCE: str(self._event_log.latest)}
+        return await stream.append(message.subject, message.data, headers, expect_last=expect_last, deadline=deadline)
+
+    def _stream_of(self, subject: str) -> EventLog:
+        return self._ledger if subject.endswith(LEDGER_KIND) else self._event_log
 
     async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int:
         """Return the expected sequence number for retrying a compare-and-set that only skipped messages have blocked.
@@ -244,6 +265,18 @@ class Bus:
         except RequestError as error:
             _log.debug("failed to send heartbeat", reason=str(error))
 
+    # Deleting events
+
+    async def delete_events(self, job: str, through: int, event_log: str, deadline: float = 60.0) -> None:
+        """Delete a job's events up to a sequence number in a given incarnation of the event log."""
+        subject = f"{ROOT}.{valid_name(job, 'job')}.>"
+        await self._event_log.purge(subject, through, event_log, time.monotonic() + deadline)
+
+    async def delete_records(self, job: str, through: int, deadline: float = 60.0) -> None:
+        """Delete a job's records up to a sequence number in the sample ledger."""
+        subject = f"{ROOT}.{valid_name(job, 'job')}.{LEDGER_KIND}"
+        await self._ledger.purge(subject, through, self._ledger.name, time.monotonic() + deadline)
+
     # Receiving events
 
     async def follow(
@@ -253,6 +286,7 @@ class Bus:
         job: str = "*",
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
+        abridged: bool = False,
         deadline: float = 10.0,
     ) -> LogSubscription:
         """Subscribe to events, and return once all stored events have been delivered.
@@ -264,7 +298,8 @@ class Bus:
             job: Name of the job, or `*` for all jobs.
             areas: Event categories from `events.AREAS`, or single event types such as `worker.failed`. None selects all
                 categories except `results`, whose events are large.
-            from_seq: Sequence number to start from. 0 delivers only new events.
+            from_seq: Sequence number to start from. 0 delivers only new events. Only 1 delivers stored ledger records.
+            abridged: Whether to omit old ledger records, old periodic events and the settled attempts of restart mode.
             deadline: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
         """
         filters = self._filters(job, areas)
@@ -277,14 +312,28 @@ class Bus:
                 except Exception as error:  # noqa: BLE001 - a failing callback must not block later events
                     _log.error("event callback failed", subject=stored.subject, seq=stored.seq, exc_info=error)
 
-        if from_seq == 0:
-            from_seq = (await self._event_log.ensure(time.monotonic() + deadline)).last + 1
-        follow = LogSubscription(self._connection, self._event_log, filters, sink)
+        has_records = bool(narrow(filters, [LEDGER_KIND]))
+        until = time.monotonic() + deadline if from_seq == 0 else math.inf
+        backlog = Backlog(self._event_log, self._ledger, filters, until)
+        if from_seq != 1:
+            await backlog.find_end()
+        elif has_records or abridged:
+            with contextlib.suppress(LogReplaced):  # The subscription then delivers the new log from its beginning.
+                await backlog.read(sink, abridged=abridged)
+        follow: LogSubscription
+        if has_records:
+            follow = MergedSubscription(self._connection, self._event_log, self._ledger, filters, sink)
+        else:
+            follow = LogSubscription(self._connection, self._event_log, filters, sink)
+        follow.is_abridged = backlog.is_abridged
         self._follows.add(follow)
         try:
-            await follow.start(from_seq)
+            await follow.start(from_seq if from_seq > 1 else backlog.log_end.next_in(self._event_log))
+            if isinstance(follow, MergedSubscription):
+                await follow.records.start(backlog.ledger_end.next_in(self._ledger))
         except BaseException:
             self._follows.discard(follow)
+            await follow.stop()
             raise
         return follow
 
@@ -306,24 +355,31 @@ class Bus:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
+        abridged: bool = False,
         deadline: float = 10.0,
-    ) -> None:
-        """Call `sink` with each event in the event log, in order, without loading the whole log into memory."""
+    ) -> bool:
+        """Call `sink` with each stored event, in order, without loading the sample ledger into memory.
+
+        Returns:
+            Whether events may have been omitted. See `follow` for `abridged`.
+        """
 
         def take(stored: StoredMessage) -> None:
             received = self._received(stored)
             if received is not None:
                 sink(received)
 
-        await self._event_log.read(self._filters(job, areas), take, time.monotonic() + deadline)
+        backlog = Backlog(self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + deadline)
+        await backlog.read(take, abridged=abridged)
+        return backlog.is_abridged
 
     async def last(self, job: str, kind: type[Event], deadline: float = 10.0) -> Received | None:
         """Return the job's latest event of the given type, or None if there is none."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
-        stored = await self._event_log.last(subject, time.monotonic() + deadline)
+        stored = await self._stream_of(subject).last(subject, time.monotonic() + deadline)
         found = [self._received(stored) if stored is not None else None]
         if stored is not None and found[0] is None:  # Look for a valid event before the undecodable one.
-            await self._event_log.read(
+            await self._stream_of(subject).read(
                 [subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline
             )
         return next(filter(None, reversed(found)), None)
@@ -383,10 +439,7 @@ class Bus:
         try:
             return decode_event(stored, self.event_log_id)
         except ReknitError as error:
-            if self._event_log.is_from_older_version:
-                _log.debug("skipped an event of an older version", subject=stored.subject, reason=str(error))
-            else:
-                self._count_unreadable(stored.subject, error, seq=stored.seq)
+            self._count_unreadable(stored.subject, error, seq=stored.seq)
             return None
 
     def _count_unreadable(self, subject: str, error: Exception, **where: int) -> None:
@@ -429,7 +482,7 @@ class Bus:
     async def _check_event_log(self) -> None:
         while True:
             try:
-                await self._event_log.ensure(time.monotonic() + 30.0)
+                await self._ensure_streams(time.monotonic() + 30.0)
             except ReknitError as error:
                 _log.warning("the event log is unavailable after reconnecting", reason=str(error))
                 if not isinstance(error, ControlPlaneUnreachable):

@@ -22,7 +22,7 @@ class Received:
 
     event: Event
     job: str  # Name of the job that the event belongs to.
-    seq: int  # Sequence number in the event log, which orders the events of all jobs.
+    seq: int  # Sequence number among the events of all jobs. The records of the sample ledger are numbered separately.
     id: str  # Event ID, unique among the job's events of this type.
     source: str  # Name of the publisher.
     time: float  # Unix time of publication on the publisher's clock. For display only.

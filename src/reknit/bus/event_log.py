@@ -1,5 +1,7 @@
 """Creates, appends to and reads the event log, which is the JetStream stream that stores all events.
 
+The sample ledger is a second stream, for which a second instance of the same client is used.
+
 The name of the stream contains a random *incarnation*. A lost log is never repaired: a client creates a new stream,
 and the broker rejects all appends that expect the old one.
 
@@ -17,21 +19,30 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import itertools
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from reknit.events.subjects import LIVE, ROOT, STORED_SUBJECTS
+from reknit.events.subjects import LIVE, ROOT
 from reknit.runtime import log
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, Unauthorized
+from reknit.runtime.errors import (
+    ControlPlaneUnreachable,
+    LogReplaced,
+    ReknitError,
+    StaleWorld,
+    Unauthorized,
+    UsageError,
+)
 
 from .connection import Connection, RequestError
 from .jetstream import (
     EXPECT_LAST,
     NAME_IN_USE,
     NO_PEERS,
+    NO_STORAGE,
     NO_STREAM,
     NOT_FOUND,
     STALE,
@@ -47,14 +58,13 @@ from .jetstream import (
     unsupported_broker_error,
 )
 from .replay import PendingReads, is_restricted, replay
+from .streams import EVENT_LOG, Stream
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
 DUPLICATE_WINDOW = 120.0  # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 _REPLICAS, _AUTO = "reknit-replicas", "auto"
 """Stream metadata key for the requested replica count, and its value if no count was requested."""
-_PROPOSAL = "REKNIT-NEXT"  # An empty stream that exists while the log is being created, and holds its name.
-_DESCRIPTION = "every event of every job, in order"
 _REPLY_TIMEOUT = 5.0
 _FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
 _LEADER_SETTLE_CHECKS = 10  # A newly elected leader may report an outdated last sequence number for some seconds.
@@ -78,9 +88,15 @@ class EventLog:
     """
 
     def __init__(
-        self, connection: Connection, *, duplicate_window: float = DUPLICATE_WINDOW, replicas: int = 0
+        self,
+        connection: Connection,
+        stream: Stream = EVENT_LOG,
+        *,
+        duplicate_window: float = DUPLICATE_WINDOW,
+        replicas: int = 0,
     ) -> None:
         self._connection = connection
+        self._stream = stream
         self._wanted = replicas
         self._window = duplicate_window
         self.name = ""  # The name of the stream, once it is known.
@@ -105,9 +121,9 @@ class EventLog:
         self._latest = max(self._latest, seq)
 
     @property
-    def is_from_older_version(self) -> bool:
-        """Whether version 0.3 or earlier created the log, which then contains event types that no longer exist."""
-        return self.name == "REKNIT"
+    def latest(self) -> int:
+        """The highest sequence number that this client has seen in this incarnation."""
+        return self._latest
 
     @property
     def _replicas(self) -> int:
@@ -127,6 +143,10 @@ class EventLog:
         """
         return await self._retry(deadline, self._ensure)
 
+    async def confirm(self, deadline: float) -> None:
+        """Like `ensure`, but send a request only if the broker may have lost the stream since the last check."""
+        await self._retry(deadline, self._ensure_if_needed)
+
     async def _ensure(self) -> State:
         async with self._checking:
             return await self._open()
@@ -142,6 +162,7 @@ class EventLog:
         known = self._latest
         try:
             found = await self._find_stream() or await self._create()
+            self._check_version(found)
             if await self._has_lost_events(found, known):
                 found = await self._replace()
             found = await self._upgrade(found)
@@ -158,7 +179,7 @@ class EventLog:
     async def _find_stream(self) -> dict[str, Any] | None:
         if self.name and (found := await self._info(self.name)) is not None:
             return found
-        names = (await self._call("STREAM.NAMES", {"subject": f"{ROOT}.*.world.>"}))["streams"]
+        names = (await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject}))["streams"]
         return await self._info(min(names)) if names else None
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
@@ -217,46 +238,61 @@ class EventLog:
             raise RequestError("the event log does not exist yet; it is created when a service starts", "nobody")
         config = {
             "name": await self._agree_on_name(),
-            "description": _DESCRIPTION,
-            "subjects": list(STORED_SUBJECTS),
+            "description": self._stream.description,
+            "subjects": list(self._stream.subjects),
             "storage": "file",
             "retention": "limits",
-            "discard": "new",  # When the stream is full, reject new events instead of deleting old ones.
+            "discard": self._stream.discard,
             "duplicate_window": int(self._window * 1e9),
             "republish": {"src": ">", "dest": f"{LIVE}.>"},
             "allow_direct": True,
             "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
         }
-        await self._create_stream(config)
+        await self._create_stream(config, self._stream.byte_limits)
         # From now on, the broker rejects any other name, because the subjects are in use.
         with contextlib.suppress(Refused):
-            await self._call(f"STREAM.DELETE.{_PROPOSAL}")
+            await self._call(f"STREAM.DELETE.{self._stream.proposal}")
         if (found := await self._find_stream()) is None:
             raise RequestError("another stream stores some subjects of the event log", "nobody")
         return found
 
     async def _agree_on_name(self) -> str:
         """Return a new name, which is the same for all clients that are creating the log now."""
-        await self._create_stream({"name": _PROPOSAL, "description": f"REKNIT-{secrets.token_hex(8)}"})
-        if (proposal := await self._info(_PROPOSAL)) is None:
+        await self._create_stream(
+            {"name": self._stream.proposal, "description": f"{self._stream.prefix}-{secrets.token_hex(8)}"}
+        )
+        if (proposal := await self._info(self._stream.proposal)) is None:
             raise RequestError("another client has just created the event log", "nobody")
         if proposal["config"]["description"] == self.name:  # The creator of the lost log has left this behind.
             with contextlib.suppress(Refused):
-                await self._call(f"STREAM.DELETE.{_PROPOSAL}")
+                await self._call(f"STREAM.DELETE.{self._stream.proposal}")
             raise RequestError("the proposed name of the event log was already used", "nobody")
         return str(proposal["config"]["description"])
 
-    async def _create_stream(self, config: dict[str, Any]) -> None:
+    async def _create_stream(self, config: dict[str, Any], byte_limits: Sequence[int | None] = (None,)) -> None:
         """Create a stream, unless its name or its subjects are in use."""
-        for replicas in (self._replicas, 1):  # `_upgrade` adds the missing replicas later.
+        # `_upgrade` adds the missing replicas later. A cluster without enough storage also reports missing peers.
+        replica_counts = (self._replicas,) if self._wanted else (self._replicas, 1)
+        choices = list(itertools.product(replica_counts, byte_limits))
+        for replicas, limit in choices:
+            sizes = {"num_replicas": replicas, "max_bytes": -1 if limit is None else limit}
             try:
-                await self._call(f"STREAM.CREATE.{config['name']}", {**config, "num_replicas": replicas})
+                await self._call(f"STREAM.CREATE.{config['name']}", config | sizes)
             except Refused as refused:
-                if refused.code == NO_PEERS and replicas > 1 and not self._wanted:
+                if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
                     continue
                 if refused.code not in (NAME_IN_USE, SUBJECTS_IN_USE) and await self._find_stream() is None:
                     raise
             return
+
+    def _check_version(self, found: dict[str, Any]) -> None:
+        config = found["config"]
+        if f"{ROOT}.*.shards.>" in config.get("subjects", ()):  # The sample ledger had no stream of its own.
+            raise UsageError(
+                f"the broker at {self._connection.url} has the event log of an older version of reknit",
+                hint="once its jobs have stopped, delete the `broker` directory of the job or of `reknit up` in "
+                f"REKNIT_HOME, or the stream {config['name']} on an external broker; this deletes no checkpoints",
+            )
 
     async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
         """Add any missing NATS subjects and replicas to the configuration of an existing event log.
@@ -270,13 +306,18 @@ class EventLog:
         existing, replicas = set(config.get("subjects", ())), int(config.get("num_replicas", 1))
         managed = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
         few = bool(managed) and replicas < self._replicas
-        if config.get("description") != _DESCRIPTION or (existing >= set(STORED_SUBJECTS) and not few):
+        if config.get("description") != self._stream.description or (
+            existing >= set(self._stream.subjects) and not few
+        ):
             return found
-        more = {"subjects": sorted(existing | set(STORED_SUBJECTS)), "num_replicas": max(replicas, self._replicas)}
+        more = {
+            "subjects": sorted(existing | set(self._stream.subjects)),
+            "num_replicas": max(replicas, self._replicas),
+        }
         try:
             return await self._call(f"STREAM.UPDATE.{config['name']}", {**config, **more})
         except Refused as refused:
-            if existing < set(STORED_SUBJECTS):
+            if existing < set(self._stream.subjects):
                 raise
             _log.debug(
                 "the event log has fewer replicas than requested",
@@ -288,7 +329,7 @@ class EventLog:
 
     def _check(self, found: dict[str, Any]) -> State:
         config = found["config"]
-        missing = set(STORED_SUBJECTS) - set(config.get("subjects", ()))
+        missing = set(self._stream.subjects) - set(config.get("subjects", ()))
         republish = config.get("republish") or {}
         if missing or republish.get("dest") != f"{LIVE}.>":
             what = f"does not store {', '.join(sorted(missing))}" if missing else f"does not republish to {LIVE}.>"
@@ -395,7 +436,19 @@ class EventLog:
         await self.replay([subject], from_seq, check_id, headers_only=True)
         return found
 
+    async def purge(self, subject: str, through: int, name: str, deadline: float) -> None:
+        """Delete the messages of a subject filter, up to a sequence number of the incarnation `name`."""
+        if through > 0:  # The broker would treat the bound 1 as no bound.
+            request = {"filter": subject, "seq": through + 1}
+            await self._retry(deadline, lambda: self._call(f"STREAM.PURGE.{name}", request))
+
     # Reading
+
+    def group_filters(self, filters: Sequence[str]) -> list[Sequence[str]]:
+        """Divide subject filters into groups, each of which the broker can apply in one read."""
+        if is_restricted(self._connection):
+            return [[subject] for subject in filters]
+        return [filters] if filters else []
 
     async def last(self, subject: str, deadline: float = float("inf")) -> StoredMessage | None:
         """Return the event log's latest message on a NATS subject, or None if there is none."""
@@ -405,7 +458,9 @@ class EventLog:
         """Return the event log's first message on `subject` at or after sequence number `from_seq`, or None."""
         return await self._retry(deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject}))
 
-    async def read(self, filters: Sequence[str], sink: Callable[[StoredMessage], None], deadline: float) -> None:
+    async def read(
+        self, filters: Sequence[str], sink: Callable[[StoredMessage], None], deadline: float, *, from_seq: int = 1
+    ) -> None:
         """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
         last = 0
         name = self.name
@@ -419,7 +474,7 @@ class EventLog:
         async def resume() -> None:
             if last:
                 await self._expect(name)
-            await self.replay(filters, last + 1, note)
+            await self.replay(filters, max(last + 1, from_seq), note)
 
         await self._retry(deadline, resume)
 

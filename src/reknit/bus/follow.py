@@ -15,26 +15,30 @@ fail after storing an event but before forwarding it, so subscribers in a cluste
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from nats.aio.msg import Msg
 
-from reknit.events.subjects import LIVE, ROOT, root_of
+from reknit.events.subjects import LEDGER_KIND, LIVE, ROOT, narrow, root_of
 from reknit.runtime import log
 from reknit.runtime.errors import ReknitError, Unauthorized
 
 from .connection import Connection, Listener, RequestError
 from .event_log import EventLog
 from .jetstream import StoredMessage, live
+from .streams import belongs_to, precedes
 
 _BUFFER = 20_000
 """Maximum number of live messages to buffer during a replay. On overflow, they are read from the event log instead."""
 _PAUSE, _LONGEST_PAUSE = 0.05, 2.0
 _REPLAY_INTERVAL = 60.0  # Seconds between periodic replays in a cluster.
+_LEDGER_WAIT = 1.0  # Seconds for which missed events wait for the missed ledger records that may precede them.
 _WARNING_INTERVAL = 10.0  # Minimum seconds between warnings about live messages that did not come from the event log.
 
 _log = log.get("follow")
@@ -55,6 +59,7 @@ class LogSubscription:
         self, connection: Connection, event_log: EventLog, filters: Sequence[str], sink: Callable[[StoredMessage], None]
     ) -> None:
         self.last = 0  # Sequence number of the latest event that was delivered or skipped as undecodable.
+        self.is_abridged = False  # Whether old periodic events may have been omitted.
         self.readings = 0  # Number of times that the event log has been replayed.
         self._connection = connection
         self._event_log = event_log
@@ -84,15 +89,18 @@ class LogSubscription:
         self._connection.on_lost.append(self.read_again)
         self._connection.on_reconnect.append(self.read_again)
         try:
-            for subject in self._filters:
-                listener = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
-                listener.on_drop = self.read_again
-                self._listeners.append(listener)
+            await self._subscribe()
             self._task = asyncio.create_task(self._run(), name="follow")
             await self._first
         except BaseException:
             await self.stop()
             raise
+
+    async def _subscribe(self) -> None:
+        for subject in self._filters:
+            listener = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
+            listener.on_drop = self.read_again
+            self._listeners.append(listener)
 
     async def stop(self) -> None:
         """Cancel the subscription to the event log. Its callback receives no further events."""
@@ -140,11 +148,14 @@ class LogSubscription:
                 self.read_again()
                 return
             heapq.heappush(self._waiting, (stored.seq, id(stored), stored))
-            # nats-py has a separate queue for each filter. It delivers all messages of one packet before a callback
-            # scheduled here runs, so the heap can sort them.
-            if not self._reading and not self._drain_is_due:
-                self._drain_is_due = True
-                asyncio.get_running_loop().call_soon(self._drain)
+            self._schedule_drain()
+
+    def _schedule_drain(self) -> None:
+        # nats-py has a separate queue for each filter. It delivers all messages of one packet before a callback
+        # scheduled here runs, so the heap can sort them.
+        if not self._reading and not self._drain_is_due:
+            self._drain_is_due = True
+            asyncio.get_running_loop().call_soon(self._drain)
 
     def _warn_foreign(self, subject: str) -> None:
         self._foreign += 1
@@ -249,3 +260,89 @@ class LogSubscription:
         self._reached = stored.seq
         if stored.seq > self._delivered.get(stored.subject, self._covered) and not self._stopped:
             self._deliver(stored)
+
+
+class RecordSubscription(LogSubscription):
+    """A subscription to the sample ledger, which gets its live messages from a `MergedSubscription`."""
+
+    async def _subscribe(self) -> None:
+        self._event_log.on_replaced.append(self.restart)
+
+    async def stop(self) -> None:
+        """Cancel the subscription."""
+        if self.restart in self._event_log.on_replaced:
+            self._event_log.on_replaced.remove(self.restart)
+        await super().stop()
+
+    def read_again(self) -> None:
+        """Reread the sample ledger, and clear `caught_up` until that has finished."""
+        self.caught_up.clear()
+        super().read_again()
+
+    def receive(self, message: Msg) -> None:
+        """Deliver a live message without delay, so that no later event overtakes it."""
+        self._on_live(message)
+        self._drain()
+
+
+class MergedSubscription(LogSubscription):
+    """A subscription to the event log that inserts the records of the sample ledger, once `records` is started.
+
+    Records wait while the event log is being replayed. Events are delivered even if the sample ledger is unavailable.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        event_log: EventLog,
+        ledger: EventLog,
+        filters: Sequence[str],
+        sink: Callable[[StoredMessage], None],
+    ) -> None:
+        super().__init__(connection, event_log, filters, sink)
+        self.records = RecordSubscription(connection, ledger, narrow(filters, [LEDGER_KIND]), self._hold)
+        self._held: deque[StoredMessage] = deque()
+
+    async def stop(self) -> None:
+        """Cancel the subscriptions to both streams."""
+        await self.records.stop()
+        self._held.clear()
+        await super().stop()
+
+    def read_again(self) -> None:
+        """Reread both streams to deliver any messages that were missed."""
+        self.records.read_again()
+        super().read_again()
+
+    def _on_live(self, message: Msg) -> None:
+        if message.subject.endswith(LEDGER_KIND):
+            self.records.receive(message)
+        else:
+            super()._on_live(message)
+
+    def _hold(self, record: StoredMessage) -> None:
+        self._held.append(record)
+        self._schedule_drain()
+
+    def _release(self) -> None:
+        record = self._held.popleft()
+        if belongs_to(record, self._event_log.name):
+            self._sink(record)
+
+    def _deliver(self, stored: StoredMessage) -> None:
+        while self._held and not precedes(stored, self._held[0]):
+            self._release()
+        super()._deliver(stored)
+
+    def _drain(self) -> None:
+        super()._drain()
+        while self._held and not self._reading:
+            self._release()
+
+    async def _read(self) -> None:
+        # In a cluster, the election of the ledger's leader must not delay a membership change.
+        if self._first.done() and not self._connection.clustered:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LEDGER_WAIT):
+                    await self.records.caught_up.wait()
+        await super()._read()

@@ -26,6 +26,7 @@ NAME_IN_USE = 10058  # A stream with this name exists with a different configura
 SUBJECTS_IN_USE = 10065  # Another stream already stores these subjects.
 WRONG_STREAM = 10060  # The message expects another stream than the one that stores its subject.
 NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.
+NO_STORAGE = 10047  # The broker or the account cannot reserve the size limit of a stream.
 NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
 TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not `NOT_NOW`.
     {

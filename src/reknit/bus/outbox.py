@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from reknit.runtime import log
 from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
 
 from .connection import Forbidden
-from .event_log import EventLog
 
 CAPACITY = 100_000
 _PAUSE = 1.0
@@ -30,11 +30,11 @@ class OutboxMessage:
 class Outbox:
     """Publishes queued messages to the event log in order, exactly once each."""
 
-    def __init__(self, event_log: EventLog) -> None:
+    def __init__(self, append: Callable[[OutboxMessage], Awaitable[object]]) -> None:
         # Number of dropped messages by cause: the queue was `full`, or the broker rejected them (`forbidden`,
         # `refused`).
         self.dropped: Counter[str] = Counter()
-        self._event_log = event_log
+        self._append = append
         self._messages: deque[OutboxMessage] = deque()
         self._not_empty = asyncio.Event()
         self._empty = asyncio.Event()
@@ -81,7 +81,7 @@ class Outbox:
                 await self._not_empty.wait()
             message = self._messages[0]
             try:
-                await self._event_log.append(message.subject, message.data, message.headers)
+                await self._append(message)
             except Forbidden as error:
                 self._drop(message, "forbidden", str(error))
             except LogReplaced:

@@ -47,7 +47,7 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
         item for item in known if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
     ]
     check_formats(usable, runs if manifests else None)
-    depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs}
+    depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs & set(map(run_of_listed, usable))}
     return sorted(
         usable, key=lambda item: (item.manifest is None, (owner := run_of_listed(item)) != run, -depth.get(owner, 0))
     )

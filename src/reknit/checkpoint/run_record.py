@@ -18,6 +18,7 @@ import json
 import os
 import re
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -66,14 +67,14 @@ class RunRecords:
         """Return the record of the latest term."""
         return _read(self._path(self.latest_term()))
 
-    def runs_before(self, term: int) -> set[str]:
-        """Return the runs that have held an earlier term, as far as their records are readable."""
-        runs = set()
-        for earlier in self._claimed_terms():
+    def runs_before(self, term: int, among: Collection[str]) -> set[str]:
+        """Return those of some runs that have held an earlier term, as far as their records are readable."""
+        missing = set(among)
+        for earlier in reversed(self._claimed_terms() if missing else []):
             with contextlib.suppress(CheckpointError):
-                if earlier < term and (record := _read(self._path(earlier))) is not None:
-                    runs.add(record.run)
-        return runs
+                if missing and earlier < term and (record := _read(self._path(earlier))) is not None:
+                    missing.discard(record.run)
+        return set(among) - missing
 
     def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
         """Return a run's latest record, unless it precedes the term in `spec`."""

@@ -72,6 +72,7 @@ from .job import (
     DrainRequested,
     HostsListed,
     ImportsRecorded,
+    JobExpired,
     JobFinished,
     JobInexact,
     JobScaled,

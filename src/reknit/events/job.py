@@ -173,6 +173,12 @@ class RunRemembered(Event, frozen=True, tag="job.remembered"):
     requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()  # The latest of each type.
 
 
+class JobExpired(Event, frozen=True, tag="job.expired"):
+    """Announces that all earlier events of a finished job are deleted. It has no effect while a run is open."""
+
+    run: str  # The job's last run.
+
+
 class RunRefused(Event, frozen=True, tag="job.refused"):
     """The membership service does not continue a remembered run, because a later run has replaced it."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Iterable
 
 from reknit.runtime.errors import UsageError
 
@@ -22,7 +23,50 @@ def root_of(area: str) -> str:
     return DATA if area == "results" else ROOT
 
 
-STORED_SUBJECTS = tuple(f"{root_of(area)}.*.{area}.>" for area in AREAS if area != "heartbeat")
+_KINDS = tuple(kind_of(event) for event in Event.__subclasses__())
+LEDGER_KIND = "shards.committed"  # The records of the sample ledger, which has its own stream.
+STANDING_KINDS = ("checkpoint.committed", "job.loss_spikes", "shards.planned")
+"""The periodic events of which the latest one remains in effect, however old it is."""
+PERIODIC_KINDS = (
+    *STANDING_KINDS,
+    "checkpoint.deleted",
+    "evaluation.finished",
+    "evaluation.part",
+    "ring.linked",
+    "shards.not_finite",
+)
+"""The events that accumulate in a long run, and whose old instances matter only to reports and curves."""
+
+
+def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
+    """Return subject filters for those of the given event types that `filters` select."""
+    found = []
+    for subject in filters:
+        root, job, pattern = subject.split(".", 2)
+        for kind in kinds:
+            area = kind.partition(".")[0]
+            if root == root_of(area) and pattern in (">", f"{area}.>", kind):
+                found.append(f"{root}.{job}.{kind}")
+    return found
+
+
+def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
+    """Return subject filters for what `filters` select, except for some event types. NATS has no negative filter."""
+    found = []
+    for subject in filters:
+        root, job, pattern = subject.split(".", 2)
+        if not narrow([subject], kinds):
+            found.append(subject)
+        elif pattern == ">":
+            found += without((f"{root}.{job}.{area}.>" for area in _STORED_AREAS if root_of(area) == root), kinds)
+        else:
+            found += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
+    return found
+
+
+_STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
+LEDGER_SUBJECT = f"{ROOT}.*.{LEDGER_KIND}"
+STORED_SUBJECTS = tuple(without((f"{root_of(area)}.*.{area}.>" for area in _STORED_AREAS), [LEDGER_KIND]))
 
 
 def valid_name(name: str, what: str) -> str:

@@ -13,6 +13,7 @@ from .checkpoint import CheckpointDeleted, CheckpointFailed
 from .common import Event, Mode
 from .node import NodePrepared, NodeReady, NodeResizing
 from .ring import RingLinked
+from .shards import StepsCommitted
 from .subjects import ROOT, root_of
 from .worker import (
     WorkerCaughtUp,
@@ -44,13 +45,13 @@ def for_launcher(mode: Mode) -> list[str]:
 
 def for_submission() -> list[str]:
     """Return the events that a launcher needs in order to request or join a run."""
-    return _without(("job", "node"), _RESTART_REPORTS)
+    return ["job.submitted", "job.finished", "job.expired", "job.scaled", "node.joined", "node.left"]
 
 
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
     areas = ("world", "shards", "checkpoint", "job", "node", "worker")
-    return _without(areas, {WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed})
+    return _without(areas, {StepsCommitted, WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed})
 
 
 def _without(areas: Iterable[str], excluded: Collection[type[Event]]) -> list[str]:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import xxhash
 
+from reknit.bus.streams import LEDGER
 from reknit.config.home import lock
 from reknit.runtime import state_files
 from reknit.runtime.atomic_file import DurableFile, make_directory, own_directory
@@ -193,6 +194,11 @@ class _Contents:
         return cls(len(data), xxhash.xxh3_128_intdigest(data))
 
 
+def _role(metadata_file: Path) -> tuple[bool, str]:
+    """Return what a file has in common with its counterpart in a new incarnation of the same stream."""
+    return metadata_file.parent.name.startswith(LEDGER.prefix), metadata_file.name
+
+
 class LogCopy:
     """Copies the event log of a nats-server, which may be running, from one directory to another.
 
@@ -214,8 +220,8 @@ class LogCopy:
         """Copy what has changed since the last update. Raise `OSError` at the first failure."""
         versions = self._current_versions()
         removed = self._versions.keys() - versions.keys()
-        remaining = {name.name for name in versions}  # A new incarnation of the log has files with the same names.
-        if any(name.stem == "meta" and name.name not in remaining for name in removed):
+        remaining = {_role(name) for name in versions}
+        if any(name.stem == "meta" and _role(name) not in remaining for name in removed):
             raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
         for name in removed:
             (self._destination / name).unlink(missing_ok=True)

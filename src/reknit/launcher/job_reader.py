@@ -21,6 +21,8 @@ from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
 from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
 from reknit.events.subjects import valid_name
+from reknit.report import reducer as report_reducer
+from reknit.report.timeline import Timeline
 from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.runtime.formatting import did_you_mean
 from reknit.security.key_file import ALL_JOBS, read_key
@@ -218,9 +220,25 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
 async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
     """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
     found = Status(reader.job)
-    for received in await reader.log():
+    log: list[Received] = []
+    is_abridged = await reader.bus.read(log.append, job=reader.job, abridged=True)
+    for received in log:
         found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
-    return await with_heartbeats(reader, found)
+    return await with_heartbeats(reader, dataclasses.replace(found, is_abridged=is_abridged))
+
+
+async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
+    """Build a job's timeline and status from all of its events, which takes minutes after a month in ring mode."""
+    status = Status(job)
+    timeline = Timeline()
+
+    def apply(received: Received) -> None:
+        nonlocal status, timeline
+        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
+        timeline = report_reducer.apply_event(timeline, received.event, status, received.stored)
+
+    await bus.read(apply, job=job)
+    return timeline, status
 
 
 async def with_heartbeats(reader: JobReader, found: Status) -> tuple[Status, Liveness]:

@@ -307,7 +307,8 @@ class Launch:
             register()
         # The launcher that runs the broker must know whether the workers of other nodes are still leaving.
         areas = None if self._plane.ours else subscriptions.for_launcher(self._spec.mode)
-        subscription = await bus.follow(self._on_event, job=self._order.job, areas=areas)
+        subscription = await bus.follow(self._on_event, job=self._order.job, areas=areas, abridged=True)
+        self._observer.is_abridged = subscription.is_abridged
         self._observer.live = True
         await lease.wait_for_claim()
         if is_first_run:
@@ -420,8 +421,7 @@ class Launch:
 
     async def _report_finished_run(self, bus: Bus, end: JobFinished) -> None:
         """Print the outcome of a run that finished before this node joined it."""
-        for received in await bus.backlog(job=self._order.job, areas=_SUMMARY_AREAS):
-            self._observer.on_event(received)
+        await bus.read(self._observer.on_event, job=self._order.job, areas=_SUMMARY_AREAS, abridged=True)
         how = "completed" if end.outcome == "completed" else "finished"
         message = f"run {end.run} of job {self._order.job} {how} before this node joined, so there is nothing to do"
         self._screen.note(f"{message}; add --resume never to train again from step 0", "")
@@ -676,7 +676,7 @@ class Launch:
         summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
         summary += loss_spike_advice(seen.status, lambda flags: repeat_command(self._order, flags))
         summary += numerical_fault_advice(seen.status, lambda flags: repeat_command(self._order, flags))
-        goodput = goodput_line(seen.timeline, seen.status)
+        goodput = goodput_line(await seen.complete_timeline(bus), seen.status)
         # People and schedulers look for the cause of a failure at the end of the output.
         for text, color in [*goodput, *summary] if outcome == "failed" else [*summary, *goodput]:
             self._screen.note(text, color)

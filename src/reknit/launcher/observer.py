@@ -35,6 +35,7 @@ from reknit.status.reducer import apply_event, apply_heartbeat
 from reknit.status.status import GONE, Status
 
 from .control_plane import ControlPlane
+from .job_reader import read_timeline
 from .outcome import Failures
 from .output import Screen
 from .progress import (
@@ -55,6 +56,7 @@ _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress
 _RESTART_MODE_LOG_INTERVAL = 60.0  # The same in restart mode, where the lines interrupt the output of the script.
 _STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
 _DASHBOARD_CHECK_INTERVAL = 5.0
+_TIMELINE_TIMEOUT = 3.0  # Seconds for which the summary of a run waits for the whole event log.
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
 
 
@@ -65,6 +67,7 @@ class Observer:
         self.status = Status(job)
         self.failures = Failures()
         self.timeline = Timeline()
+        self.is_abridged = False  # Whether `timeline` lacks periodic events from before this launcher started.
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
         self.was_removed = False  # Whether an operator made the latest request to drain a part of this node.
@@ -111,6 +114,7 @@ class Observer:
 
     def _begin_log(self, event_log: str) -> None:
         self.event_log = event_log
+        self.is_abridged = False
         self.status = Status(self.status.job)
         self.failures = Failures()
         self.timeline = Timeline()
@@ -291,6 +295,18 @@ class Observer:
             )
             committed = max(self.status.committed, latest.step)
             self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
+
+    async def complete_timeline(self, bus: Bus) -> Timeline | None:
+        """Return the timeline, or None if reading the omitted events would delay this node or load the network."""
+        if not self.is_abridged:
+            return self.timeline
+        if not self._plane.ours and self.spec.max_nodes > 1:
+            return None
+        try:
+            timeline, status = await asyncio.wait_for(read_timeline(bus, self.status.job), _TIMELINE_TIMEOUT)
+        except (TimeoutError, ReknitError):
+            return None
+        return timeline if status.run == self.status.run else None
 
     def all_leaving(self, nodes: set[str]) -> bool:
         """Return whether the given nodes have workers, and all of those workers are leaving or have left the job."""

@@ -374,8 +374,10 @@ def advise_resubmission(status: Status, request: HistoryRequest) -> str:
     return f"repeat its `reknit run --job {status.job} …` command with {options}"
 
 
-def goodput_line(timeline: Timeline, status: Status) -> list[tuple[str, Color]]:
+def goodput_line(timeline: Timeline | None, status: Status) -> list[tuple[str, Color]]:
     """Return the goodput for the summary of `reknit run`, unless the job has not trained."""
+    if timeline is None:
+        return [(f"  goodput: see `reknit report --job {status.job}`", "")]
     if timeline.has_lost_events:
         return [("  goodput: unknown, because the event log was lost during the job", "")]
     report = summarize(timeline, status)

@@ -97,7 +97,9 @@ class Submission:
     async def enter(self) -> Entry:
         """Wait until this node belongs to a run."""
         self._bus.on_new_log.append(self._on_new_log)
-        subscription = await self._bus.follow(self._on_event, job=self._order.job, areas=subscriptions.for_submission())
+        subscription = await self._bus.follow(
+            self._on_event, job=self._order.job, areas=subscriptions.for_submission(), abridged=True
+        )
         started = time.monotonic()
         has_notified = False
         try:

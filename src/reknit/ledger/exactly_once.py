@@ -166,7 +166,7 @@ def _is_continuation(
         return False
 
 
-async def read(log: Callable[[Callable[[Logged], None]], Awaitable[None]], recent: int = RECENT) -> Ledger:
+async def read(log: Callable[[Callable[[Logged], None]], Awaitable[object]], recent: int = RECENT) -> Ledger:
     """Build the history of committed training steps from an event log of any length, in bounded memory.
 
     `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
@@ -280,7 +280,7 @@ def _find_gaps(line: StepHistory) -> Iterator[str]:
     for span in _proven_spans(line):
         if at < span.first:
             steps = f"step {at}" if at + 1 == span.first else f"steps {at}..{span.first - 1}"
-            lost = "" if at else ": the earlier part of the event log was lost"
+            lost = "" if at else ": the earlier part of the event log was lost, or the sample ledger is full"
             yield f"no record of {steps}, although step {span.first} is committed{lost}"
         at = span.end
 

@@ -19,6 +19,7 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     Event,
+    JobExpired,
     JobFinished,
     JobScaled,
     JobSubmitted,
@@ -151,6 +152,8 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
             return dataclasses.replace(
                 run_state, parts={**parts, event.node: Participation(seq)}, identities=named, pauses=again
             )
+        case JobExpired() if not run_state.open:
+            run_state = RunState()
         case JobScaled() if run_state.open:
             return dataclasses.replace(run_state, scaled=event.workers)
         case AgentLeft() if (part := run_state.parts.get(event.node)) is not None and not is_stale_leave(

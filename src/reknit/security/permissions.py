@@ -52,7 +52,7 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     publish += ["$JS.FC.>"]  # Flow control for push consumers.
     if role == "service":
         both = [f"{ROOT}.>", service_subject("*", "*"), "$SRV.>"]
-        publish += [f"{_API}.STREAM.{operation}.*" for operation in ("CREATE", "UPDATE", "DELETE", "MSG.GET")]
+        publish += [f"{_API}.STREAM.{operation}.*" for operation in ("CREATE", "UPDATE", "DELETE", "PURGE", "MSG.GET")]
         publish += [f"{_API}.CONSUMER.{operation}.*.>" for operation in ("CREATE", "MSG.NEXT")]
         return [*publish, *both, f"{DATA}.>", "_INBOX.>"], [*subscribe, *both, f"{LIVE}.>"]
     subscribe += [f"{LIVE}.*.{job}.>"]

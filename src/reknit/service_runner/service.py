@@ -31,7 +31,7 @@ from typing import Any, Generic, TypeVar
 from reknit.bus.bus import Bus, Received
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
-from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted
+from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
 from reknit.run import lifecycle
 from reknit.runtime import log, telemetry
 from reknit.runtime.background_tasks import Tasks
@@ -66,6 +66,7 @@ In a large job, the defaults cause frequent full collections, each of which paus
 """
 _SHUTDOWN_TIMEOUT = 2.0  # Seconds to finish pending publications and actions at shutdown.
 _MEASURE_EVERY = 30.0  # Seconds between two measurements of the broker's clock offset.
+_HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
 _TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
 _EARLY_TICK = 0.75  # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
 _FAILING = 60.0  # Seconds for which a reducer error appears in the service's health status.
@@ -95,6 +96,10 @@ class Service(Generic[S]):
     initial: Callable[[str], S]  # Creates the initial state for a job name.
     # The reducer. If it raises an exception, the error is logged and the state is left unchanged.
     decide: Callable[[S, ReducerInput], Decision[S]]
+    areas: tuple[str, ...] | None = None  # The events that the reducer needs, which must include the area `job`.
+    # A service starts from an abridged log. If this is set, the whole log is then replayed in the background. The
+    # function receives a job's current state, at first with None, and later with the state after that replay.
+    with_history: Callable[[S, S | None], S] | None = None
     tick: float = 0.125  # Seconds between ticks. The default is half the heartbeat interval.
     # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick` replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
@@ -173,6 +178,9 @@ class Runner(Generic[S]):
         self._jobs: dict[str, _Job[S]] = {}
         self._live = False
         self._seq = 0
+        self._record_seq = 0  # The sequence number of the latest record of the sample ledger.
+        self._history_task: asyncio.Task[None] | None = None
+        self._during_history: list[Received] | None = None  # The events that arrive while that task runs.
         self._tasks = Tasks()
         self.about: dict[str, Any] = {}  # Extra fields for the service's reply to a ping.
         self._errors: Counter[str] = Counter()
@@ -222,7 +230,9 @@ class Runner(Generic[S]):
 
     async def _subscribe(self) -> None:
         self._bus.on_new_log.append(self._forget_jobs)
-        subscription = await self._bus.follow(self._on_event)
+        subscription = await self._bus.follow(self._on_event, areas=self._service.areas, abridged=True)
+        if subscription.is_abridged and self._service.with_history is not None:
+            self._history_task = self._tasks.start(self._load_history(self._service.with_history))
         self._bus.on_new_log.append(lambda: self._tasks.start(self._resume_after_replay(subscription)))
         self._live = True
         if self._service.heartbeats and self._service.quiet_tick < math.inf:
@@ -232,16 +242,61 @@ class Runner(Generic[S]):
         if self._service.disconnects and not await self._bus.disconnects(self._on_disconnect):
             self._log.warning("NATS disconnect advisories are unavailable; failure detection will not use them")
 
+    async def _load_history(self, with_history: Callable[[S, S | None], S]) -> None:
+        for job in self._jobs.values():
+            job.state = with_history(job.state, None)
+        complete = None
+        while complete is None:
+            try:
+                complete = await self._replay_all()
+            except ReknitError as error:
+                self._log.warning("failed to read the history of the jobs; will retry", reason=str(error))
+                await asyncio.sleep(_HISTORY_RETRY)
+        for name, job in self._jobs.items():
+            job.state = with_history(job.state, complete.get(name, job.state))
+        self._log.info("loaded the history of the jobs")
+
+    async def _replay_all(self) -> dict[str, S]:
+        """Return the states that result from the unabridged log, up to the latest event that has been delivered."""
+        replica = Runner(self._service, self._bus)
+        last_event = self._seq
+        last_record = self._record_seq
+        later: list[Received] = []
+
+        def replay(received: Received) -> None:
+            if received.seq <= (last_record if isinstance(received.event, StepsCommitted) else last_event):
+                replica._on_event(received)
+
+        self._during_history = later
+        try:
+            await self._bus.read(replay, areas=self._service.areas, deadline=math.inf)
+        finally:
+            self._during_history = None
+        for received in later:
+            replica._on_event(received)
+        return replica.states
+
+    def _expire(self, name: str) -> None:
+        job = self._jobs.get(name)
+        if job is not None and not lifecycle.is_open(job.run, over=bool(job.ended)):
+            self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        job = self._jobs.pop(name)
+        for pending in (job.worker, job.alarm):
+            if pending is not None:
+                pending.cancel()
+
     def _forget_jobs(self) -> None:
         """Discard everything that was derived from an earlier event log."""
         self._log.info("the broker has a new event log; reading it from the start")
         self._live = False
         self._schedule_tick(math.inf)
         self._publications.clear()
-        for job in self._jobs.values():
-            if job.worker is not None:
-                job.worker.cancel()
-        self._jobs.clear()
+        if self._history_task is not None:
+            self._history_task.cancel()
+        for name in list(self._jobs):
+            self._forget(name)
 
     async def _resume_after_replay(self, subscription: LogSubscription) -> None:
         await subscription.caught_up.wait()
@@ -258,7 +313,15 @@ class Runner(Generic[S]):
     # ------------------------------------------------------------------------------------------------------ inputs
 
     def _on_event(self, received: Received) -> None:
-        self._seq = received.seq
+        if self._during_history is not None:
+            self._during_history.append(received)
+        if isinstance(received.event, StepsCommitted):
+            self._record_seq = received.seq
+        else:
+            self._seq = received.seq
+        if isinstance(received.event, JobExpired):
+            self._expire(received.job)
+            return
         input_ = to_reducer_input(received, time.monotonic(), live=self._live)
         self._dispatch(input_)
         job = self._jobs.get(received.job)

@@ -287,7 +287,7 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
         "seconds_left": finite_or_none(left * per_step) if per_step and status.steps else None,
         "loss": finite_or_none(loss),
         "loss_finite": status.not_finite < 0,
-        "computed_again": status.computed_again,
+        "computed_again": None if status.is_abridged else status.computed_again,
         "snapshot_step": snapshot_step if snapshot_step >= 0 else None,
     }
 

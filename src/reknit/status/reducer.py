@@ -464,7 +464,9 @@ def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float)
         if state not in ("leaving", "finished"):
             state = m.role if current or not any_current else "syncing"
         note = "" if state in (m.role, "syncing") else w.note
-        workers[m.worker] = dataclasses.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
+        workers[m.worker] = w
+        if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):  # A copy is slow.
+            workers[m.worker] = dataclasses.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
 
 
 def _member(worker: Worker | None, member: Member, now: float) -> Worker:

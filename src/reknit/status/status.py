@@ -159,7 +159,7 @@ class CheckpointStatus:
             return ""
         problem = f"the checkpoint of step {self.step} contains NaN or Inf"
         if self.last_good is None:
-            return f"{problem}; this run has saved no checkpoint with finite weights"
+            return f"{problem}; this run has saved no recent checkpoint with finite weights"
         step, path = self.last_good
         return f"{problem}; the last good checkpoint is at step {step}: {path}"
 
@@ -172,6 +172,7 @@ class Status:
     run: str = ""
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
+    is_abridged: bool = False  # Whether old ledger records were omitted, so that sums over them are unknown.
     failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
     restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
     last_step_in: int | None = None  # Restart mode: the latest generation in which a rank has reported its last step.

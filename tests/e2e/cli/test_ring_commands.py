@@ -73,4 +73,5 @@ def test_draining_the_last_node_stops_the_job_with_a_checkpoint(sandbox: Sandbox
 
     rows = [json.loads(line) for line in list(follow.out)]
     assert {row["event"]["kind"].partition(".")[0] for row in rows} == {"world", "shards"}
-    assert [row["seq"] for row in rows] == sorted(row["seq"] for row in rows)
+    numbers = [row["seq"] for row in rows if row["event"]["kind"] != "shards.committed"]
+    assert numbers == sorted(numbers)

@@ -55,7 +55,9 @@ def leader(hosts: Hosts) -> str:
     """Return the host whose broker leads the event log, or an empty string while a replica lags."""
     for host in hosts.hosts.values():
         for account in json.loads(hosts.at(host, sys.executable, "-c", JSZ)).get("account_details", []):
-            for group in (stream["cluster"] for stream in account.get("stream_detail", [])):
+            for group in (
+                stream["cluster"] for stream in account.get("stream_detail", []) if "LEDGER" not in stream["name"]
+            ):
                 if group.get("leader") == host.name and [r["current"] for r in group["replicas"]] == [True, True]:
                     return host.name
     return ""

@@ -11,7 +11,7 @@ import pytest
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced
+from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, UsageError
 from support.buses import Broker, joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.timeouts import TIMEOUT
@@ -84,16 +84,13 @@ async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) 
         assert bus.event_log_id != lost
 
 
-async def test_log_of_an_older_version_causes_no_warning(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
-        config = (await bus._event_log._call(f"STREAM.INFO.{bus.event_log_id}"))["config"]
-        await bus._event_log._call(f"STREAM.DELETE.{bus.event_log_id}")
-        await bus._event_log._create_stream({**config, "name": "REKNIT"})
-        await bus._connection.request("reknit.j.checkpoint.written", b"\x80")
-    async with joined(broker.endpoint) as bus:
-        await bus.publish("j", numbered(1))
-        assert numbers(await bus.backlog()) == [1]
-    assert "undecodable" not in capsys.readouterr().err
+        for stream in (bus._event_log, bus._ledger):
+            await stream._call(f"STREAM.DELETE.{stream.name}")
+        await bus._event_log._create_stream({"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]})
+    with pytest.raises(UsageError, match="older version"):
+        await Bus.connect(broker.endpoint, source="test")
 
 
 @pytest.mark.slow
@@ -116,7 +113,7 @@ async def assert_clients_agree(endpoint: Endpoint) -> None:
     for _ in range(5):
         buses = await asyncio.gather(*(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8)))
         try:
-            (name,) = (await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.>"}))["streams"]
+            (name,) = (await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.*.job.>"}))["streams"]
             assert {bus.event_log_id for bus in buses} == {name}
             await buses[0]._event_log._call(f"STREAM.DELETE.{name}")
         finally:

@@ -15,6 +15,7 @@ from reknit.events import Alert
 from reknit.launcher._nats_server_compat import has_known_layout
 from reknit.launcher.broker_storage import LogCopy
 from reknit.launcher.embedded_broker import Broker
+from support.buses import joined, numbered
 
 Start = Callable[[], Broker]
 
@@ -60,6 +61,19 @@ async def test_stopped_broker_leaves_all_events_in_the_store(start: Start, tmp_p
     assert await publish(start()) == "abcd"
 
 
+async def test_deleted_events_stay_deleted_in_the_copy(start: Start) -> None:
+    broker = start()
+    await publish(broker, "abc")
+    for through, remaining in ((2, "c"), (3, "")):
+        async with joined(broker.endpoint) as bus:
+            await bus.delete_events("j", through, bus.event_log_id)
+        assert broker.stop() is None
+        broker = start()
+        assert await publish(broker) == remaining
+    async with joined(broker.endpoint) as bus:
+        assert await bus.publish("j", numbered(0)) == 4
+
+
 async def test_broker_continues_with_the_working_directory_of_a_killed_one(start: Start) -> None:
     broker = start()
     await publish(broker, "ab")
@@ -77,7 +91,7 @@ async def test_interrupted_copy_of_a_running_broker_holds_the_earlier_events(sta
     shutil.rmtree(broker.storage.directory / "jetstream")
     with pytest.raises(OSError, match="deleted"):
         copy.update()
-    _first, *_, last = sorted(broker.store.rglob("*.blk"))
+    _first, *_, last = sorted(broker.store.rglob("REKNIT-[0-9a-f]*/msgs/*.blk"))
     os.truncate(last, last.stat().st_size - 100)
     assert await publish(start(), "z") == "abcdefghijz"
 

@@ -14,7 +14,16 @@ from reknit import events
 from reknit.bus.connection import Connection, Forbidden
 from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
-from reknit.events import Event, JobScaled, JobStopRequested, WorkerHeartbeat, WorkerLeaving, kind_of
+from reknit.events import (
+    CheckpointCommitted,
+    Event,
+    JobScaled,
+    JobStopRequested,
+    StepsCommitted,
+    WorkerHeartbeat,
+    WorkerLeaving,
+    kind_of,
+)
 from reknit.events.subjects import subject_of
 from reknit.launcher.embedded_broker import Broker
 from reknit.runtime import msgpack_codec
@@ -181,6 +190,25 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: B
         last = await bus.publish(OTHER, numbered(2))
         await until(lambda: len(received) > 1)
         assert (numbers(received), bus._event_log._latest) == ([1, 2], last)
+
+
+async def test_node_reads_an_abridged_log_that_only_a_service_can_purge(
+    broker: Broker, keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reknit.bus.backlog.RECENT", 1)
+    checkpoints = [CheckpointCommitted("c", step, "path", 1, 1.0) for step in range(3)]
+    records = [StepsCommitted("r", step, step, 1, (), 1) for step in range(3)]
+    async with joined(broker.endpoint) as bus, joined(user(broker, keys["node"], "agent")) as client:
+        for event in (numbered(1), *checkpoints, *records, numbered(2)):
+            last = await bus.publish(JOB, event)
+        received = []
+        await client.follow(received.append, job=JOB, abridged=True)
+        assert [one.event for one in received] == [numbered(1), checkpoints[-1], records[-1], numbered(2)]
+        with pytest.raises(Unauthorized):
+            await client.delete_events(JOB, last, client.event_log_id)
+        await bus.delete_events(JOB, last, bus.event_log_id)
+        await bus.delete_records(JOB, len(records))
+        assert await client.backlog(job=JOB) == []
 
 
 async def test_node_and_service_read_same_event_log(broker: Broker, keys: Keys) -> None:

@@ -48,7 +48,7 @@ class Worker:
 class Mark:
     """A point in the history of a job."""
 
-    sequence: int = 0  # The latest event in the event log.
+    events: frozenset[tuple[str, int]] = frozenset()  # The latest event in the event log.
     records: int = 0  # The number of records that the script has written.
 
 
@@ -81,7 +81,7 @@ class RingJob:
             (sandbox.directory / name).mkdir()
         self._records: list[Json] = []
         self._offsets: dict[Path, int] = {}
-        self._events: dict[int, Json] = {}
+        self._events: dict[tuple[str, int], Json] = {}  # The sample ledger has its own sequence numbers.
         self._follower: Command | None = None
         self._timed_out = False
 
@@ -108,17 +108,17 @@ class RingJob:
     def read_events(self) -> None:
         """Read the whole event log of a job that has ended."""
         self.stop_following()
-        self._events = {row["seq"]: row["event"] for row in self.json("events")}
+        self._events = {(row["event"]["kind"], row["seq"]): row["event"] for row in self.json("events")}
 
     # Observations
 
     def mark(self) -> Mark:
         self._refresh()
-        return Mark(max(self._events, default=0), len(self._records))
+        return Mark(frozenset(self._events), len(self._records))
 
     def events(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
         """Return the events of one kind whose fields have the given values."""
-        later = (event for sequence, event in self._events.items() if sequence > since.sequence)
+        later = (event for key, event in self._events.items() if key not in since.events)
         return [event for event in later if event["kind"] == kind and fields.items() <= event.items()]
 
     def records(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
@@ -138,7 +138,7 @@ class RingJob:
             self._records += map(json.loads, complete.splitlines())
         while self._follower is not None and self._follower.out:
             row = json.loads(self._follower.out.pop(0))
-            self._events[row["seq"]] = row["event"]
+            self._events[row["event"]["kind"], row["seq"]] = row["event"]
 
     # Progress
 

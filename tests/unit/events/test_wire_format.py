@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import fnmatch
 import typing
 
 import msgspec
 import pytest
 
 from reknit.events import AREAS, STABLE_EVENTS, Event, Heartbeat, kind_of
-from reknit.events.subjects import STORED_SUBJECTS, job_and_area, subject_of
+from reknit.events.subjects import LEDGER_SUBJECT, STORED_SUBJECTS, job_and_area, subject_of
 from reknit.runtime import msgpack_codec
 from reknit.runtime.errors import WireError
 from support.samples import CORPUS, SAMPLES, STABLE_SAMPLES, name_of
@@ -85,7 +86,7 @@ def test_event_subject_is_stored_and_contains_job_and_area(sample: Event) -> Non
     subject = subject_of("job-1", sample)
     job, area = job_and_area(subject)
     assert (job, area) == job_and_area(f"live.{subject}") == ("job-1", kind_of(sample).partition(".")[0])
-    assert f"{subject.partition('.')[0]}.*.{area}.>" in STORED_SUBJECTS
+    assert sum(fnmatch.fnmatch(subject, one.replace(">", "*")) for one in (*STORED_SUBJECTS, LEDGER_SUBJECT)) == 1
 
 
 def test_all_areas_but_heartbeats_are_stored() -> None:

@@ -103,7 +103,7 @@ class Evaluator:
         key = f"{position.stage}/{position.step}/{name}/{number}/{position.chain:016x}/{samples}/{micro_batch}"
         started = time.monotonic()
         if self._scores is None and loop.job.bus is not None:
-            self._scores = ScoreExchange(loop.job.bus, context, loop.raise_if_ended)
+            self._scores = ScoreExchange(loop.job.bus, context, position.step, loop.raise_if_ended)
         fetch = Fetch(dataset, collate)
 
         def score(batch: int) -> Sums:
@@ -263,23 +263,27 @@ def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:
 _log = log.get("evaluation")
 
 
-def _find_run_start(
-    bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]
-) -> tuple[int, JobSubmitted | None]:
-    """Return the sequence number and the event that record the submission of a run.
+def _read_run(bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]) -> list[Received]:
+    """Return the submission of a run, and its finished evaluations.
 
     While the broker is unavailable, this function retries until ``raise_if_ended`` raises an exception.
     """
     while True:
         try:
-            backlog = bus.call(lambda bus: bus.backlog(job=job, areas=("job",)))
+            backlog = bus.call(lambda bus: bus.backlog(job=job, areas=("job.submitted", "evaluation.finished")))
         except ControlPlaneUnreachable:
             raise_if_ended()
             continue
-        for received in backlog:
-            if isinstance(received.event, JobSubmitted) and received.event.run == run:
-                return received.seq, received.event
-        return 1, None
+        return [
+            one for one in backlog if isinstance(one.event, JobSubmitted | EvaluationFinished) and one.event.run == run
+        ]
+
+
+def _first_needed(run_events: list[Received], step: int) -> int:
+    """Return the sequence number from which a worker reads scores. It would compute any omitted score itself."""
+    earlier = [one.seq for one in run_events if not isinstance(one.event, EvaluationFinished) or one.event.step < step]
+    # The first scores of an evaluation can overtake the result of the previous one.
+    return min(earlier[-2:], default=1)
 
 
 class ScoreExchange:
@@ -290,7 +294,7 @@ class ScoreExchange:
         hang_timeout: The time in seconds that a micro-batch may take after the last step, or 0 for no limit.
     """
 
-    def __init__(self, bus: BusThread, context: WorkerContext, raise_if_ended: Callable[[], None]) -> None:
+    def __init__(self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]) -> None:
         self.cv = threading.Condition()
         self._bus, self._job, self._run, self._worker = bus, context.job, context.run, context.worker
         self._tables: dict[str, ScoreTable] = {}
@@ -298,10 +302,12 @@ class ScoreExchange:
         self._last_seen: dict[tuple[str, str], float] = {}
         self._finished: set[str] = set()
         self._restored: list[tuple[int, int]] = []
-        self._min_step = 0
-        start, submitted = _find_run_start(bus, context.job, context.run, raise_if_ended)
+        self._min_step = step
+        run_events = _read_run(bus, context.job, context.run, raise_if_ended)
+        submitted = next((one.event for one in run_events if isinstance(one.event, JobSubmitted)), None)
+        start = _first_needed(run_events, step)
         self.hang_timeout = submitted.ring_stuck_after if submitted is not None else 0.0
-        bus.follow(self._on_event, job=context.job, areas=("evaluation", "checkpoint"), from_seq=start)
+        bus.follow(self._on_event, job=context.job, areas=("evaluation", "checkpoint.restored"), from_seq=start)
 
     @property
     def connected(self) -> bool:

@@ -123,7 +123,9 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
 async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
     """Return the job's status and all alert events in its event log."""
     status, log = Status(reader.job), []
-    for received in await reader.log():
+    events: list[Received] = []
+    await reader.bus.read(events.append, job=reader.job, abridged=True)
+    for received in events:
         status = apply_event(status, received.event, 0.0, received.time, received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))

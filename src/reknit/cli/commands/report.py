@@ -9,16 +9,12 @@ from typing import Any
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, read_job, with_heartbeats
-from reknit.report import reducer
+from reknit.launcher.job_reader import JobReader, read_job, read_timeline, with_heartbeats
 from reknit.report.summary import summarize
 from reknit.report.text import explain_goodput
-from reknit.report.timeline import Timeline
 from reknit.runtime.errors import UsageError
 from reknit.runtime.formatting import format_count, format_duration
 from reknit.status.liveness import displayed_state
-from reknit.status.reducer import apply_event
-from reknit.status.status import Status
 
 _LISTED_INCIDENTS = 20
 _LEAST_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
@@ -41,10 +37,7 @@ def report(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_jso
 
 
 async def _read(reader: JobReader) -> dict[str, Any]:
-    status, timeline = Status(reader.job), Timeline()
-    for received in await reader.log():
-        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
-        timeline = reducer.apply_event(timeline, received.event, status, received.stored)
+    timeline, status = await read_timeline(reader.bus, reader.job)
     if status.spec is None:
         raise UsageError(f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py")
     status, liveness = await with_heartbeats(reader, status)

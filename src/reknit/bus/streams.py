@@ -1,0 +1,58 @@
+"""Describes the two JetStream streams of a broker, and the order between their messages."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from reknit.events.subjects import LEDGER_SUBJECT, ROOT, STORED_SUBJECTS
+
+from .jetstream import StoredMessage
+
+LOG_NAME = "reknit-log"  # Header of a ledger record: the incarnation of the event log that its publisher knew.
+LOG_SEQUENCE = "reknit-log-seq"  # Header of a ledger record: the latest event of that log that its publisher knew.
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """The configuration that all incarnations of a stream share."""
+
+    prefix: str
+    description: str
+    subjects: tuple[str, ...]
+    lookup_subject: str  # Identifies the current incarnation.
+    discard: str  # Whether a full stream rejects `new` messages or deletes `old` ones.
+    byte_limits: tuple[int | None, ...] = (None,)  # The stream gets the first limit that the broker can reserve.
+
+    @property
+    def proposal(self) -> str:
+        """The name of an empty stream that exists while an incarnation is being created, and holds its name."""
+        return f"{self.prefix}-NEXT"
+
+
+EVENT_LOG = Stream(
+    prefix="REKNIT",
+    description="every event of every job, in order",
+    subjects=STORED_SUBJECTS,
+    lookup_subject=f"{ROOT}.*.world.>",
+    discard="new",
+)
+LEDGER = Stream(
+    prefix="REKNIT-LEDGER",
+    description="the sample ledger of every job",
+    subjects=(LEDGER_SUBJECT,),
+    lookup_subject=LEDGER_SUBJECT,
+    discard="old",  # Workers would otherwise queue records without limit, and the job would show no progress.
+    byte_limits=(4 << 30, 256 << 20, 16 << 20, 1 << 20),
+)
+
+
+def precedes(event: StoredMessage, record: StoredMessage) -> bool:
+    """Return whether an event precedes a ledger record. In a cluster, their timestamps come from different clocks."""
+    known = record.headers.get(LOG_SEQUENCE, "")
+    was_known_to_publisher = known.isdecimal() and event.seq <= float(known)
+    return was_known_to_publisher or event.time <= record.time
+
+
+def belongs_to(record: StoredMessage, event_log: str) -> bool:
+    """Return False if a ledger record has outlived its event log, without which it cannot be interpreted."""
+    return record.headers.get(LOG_NAME, event_log) == event_log
