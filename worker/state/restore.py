@@ -41,6 +41,7 @@ from . import (
     tensor_bytes,
 )
 from .capture import identity
+from .checksums import checksums
 from .ddp.optional_wrapper import with_saved_names
 from .group import report
 from .held_modules import HeldModules
@@ -160,7 +161,8 @@ class Restorer:
         extra_indices = _tensor_indices(coded_extras)
         gradients = {index for path, index in extra_indices.items() if path.startswith(".grad.")}
         gradients -= {index for path, index in extra_indices.items() if not path.startswith(".grad.")}
-        read = self._weight_reader(coded_state, self._module_targets(name, module))
+        targets = {} if name in self._unchecked else self._module_targets(coded_state, module)
+        read = self._weight_reader(coded_state, targets)
         saved_devices: dict[int, torch.device] = {}
 
         def read_extra(index: int) -> torch.Tensor:
@@ -179,9 +181,9 @@ class Restorer:
             transient=not self._saved.resized,  # A non-persistent buffer may depend on the rank or on the world size.
             to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
         )
-        if not self._is_loaded_in_place(name, module):
-            read = self._weight_reader(coded_state, {})  # A new buffer must not share memory with the state dict.
-        _load_weights(module, decode(coded_state, read))
+        is_loaded = bool(targets) and _load_in_place(module, decode(coded_state, read), targets.values())
+        if not is_loaded:
+            _load_weights(module, decode(coded_state, self._weight_reader(coded_state, {})))
         module_extras.load_flags(module, extras)
         del extras["buffers"]
         return extras
@@ -194,20 +196,20 @@ class Restorer:
 
         module_extras.load_gradients(self._object(name), extras, self._bucket_views, fill)
 
-    def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
-        return name not in self._unchecked and _has_standard_load(module)
-
-    def _module_targets(self, name: str, module: torch.nn.Module) -> dict[int, torch.Tensor]:
+    def _module_targets(self, coded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
         """Return the parameters and buffers into which ``load_state_dict()`` would copy saved tensors, by index.
 
         As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that its hooks still run.
         """
-        if not self._is_loaded_in_place(name, module):
+        if not _has_standard_load(module):
             return {}
         current = self._current_tensors(module.state_dict)
-        registered = set(map(_shard_identity, (*module.parameters(), *module.buffers())))
+        buffers = collections.Counter(_shard_identity(one) for _, one in module.named_buffers(remove_duplicate=False))
+        # A tied buffer may have separated from a non-persistent one, whose values would overwrite it.
+        untied_buffers = {key for key, count in buffers.items() if count == 1}
+        registered = untied_buffers.union(map(_shard_identity, module.parameters()))
         own = {path: tensor for path, tensor in current.items() if _shard_identity(tensor) in registered}
-        return self._match(self._coded[name][1], own)
+        return self._match(coded, own)
 
     def _match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
         """Return those of some tensors that can hold the saved tensor with the same path, by its index."""
@@ -422,6 +424,17 @@ def _shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
 
 def _has_standard_load(module: torch.nn.Module) -> bool:
     return type(module).load_state_dict is torch.nn.Module.load_state_dict
+
+
+def _load_in_place(module: torch.nn.Module, state: dict[str, Any], own: Collection[torch.Tensor]) -> bool:
+    """Load a state that contains a module's ``own`` tensors, and return whether they have kept the saved values.
+
+    A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values into it afterward.
+    """
+    shards = [dtensors.local(tensor) for tensor in own]
+    expected = checksums(shards)
+    _load_weights(module, state)
+    return checksums(shards) == expected
 
 
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:

@@ -71,6 +71,7 @@ T = TypeVar("T")
 _MIB = 2**20
 _TARGET_MIB = 256
 _RANKS = 2
+LOOPS = 2  # The usual script loops over epochs and batches, and each loop restores the state.
 _SECRET = secrets.token_hex()
 _TRAINED_MIB = [32] * 4
 _FROZEN_MIB = [256] + [32] * 20
@@ -153,15 +154,21 @@ def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> P
     return written.part
 
 
-def _restore(source: Source, items: Items, group: Group) -> None:
+def _restore(source: Source, items: Items, group: Group, loops: int = LOOPS, unchecked: Sequence[str] = ()) -> None:
     with contextlib.closing(SavedState(source, group.rank, group.size)) as saved:
         saved.verify(lambda: dict(items.sharded_tensors()))
-        Restorer(items, saved).restore(items.values)
+        for _ in range(loops):
+            Restorer(items, saved, unchecked).restore(items.values)
         check_restored(items, saved, items.values, group)
 
 
 def _from_checkpoint(path: Path, items: Items, group: Group) -> None:
     _restore(CheckpointSource(path), items, group)
+
+
+def _through_host_copy(path: Path, items: Items, group: Group) -> None:
+    """Restore a model that must receive new tensors, as an EMA on the CPU or a DeepSpeed engine does."""
+    _restore(CheckpointSource(path), items, group, loops=1, unchecked=["model"])
 
 
 def _from_memory(parts: Sequence[Part], files: Sequence[int], items: Items, group: Group) -> None:
@@ -232,7 +239,14 @@ def measure() -> list[Cost]:
             subject = f"a rank that restores {_STATE_MIB // size:,} MiB {name}"
             costs.append(Cost(f"MiB of temporary host memory of {subject}", round(max(peaks)), _TARGET_MIB))
             if load is from_checkpoint:
-                costs.append(Cost(f"Bytes read by {subject}, relative to that state", max(amplifications), 2))
+                cost = f"Bytes read by {subject} in {LOOPS} nested loops, relative to that state"
+                costs.append(Cost(cost, max(amplifications), 1 + LOOPS))
+        results = _on_ranks(_RANKS, functools.partial(_observe, functools.partial(_through_host_copy, path)))
+        peaks, amplifications = zip(*results, strict=True)
+        copy_mib = sum(_TRAINED_MIB + _FROZEN_MIB) // _RANKS
+        cost = f"MiB of temporary host memory for an item of {copy_mib} MiB that cannot be loaded in place"
+        costs.append(Cost(f"{cost} (the target includes one copy)", round(max(peaks)), copy_mib + _TARGET_MIB))
+        costs.append(Cost("Bytes read by a rank with a single loop, relative to its state", max(amplifications), 2))
     for file in files:
         os.close(file)
     return costs

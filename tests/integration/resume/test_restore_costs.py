@@ -81,6 +81,28 @@ def test_unchecked_module_may_keep_its_own_weights() -> None:
     assert torch.equal(model.weight, initial)
 
 
+def test_weights_are_restored_when_load_hook_overwrites_them() -> None:
+    """The hook of the first layer initializes the second one, which torch then loads."""
+
+    def copy_to_second(first: nn.Module, _keys: object) -> None:
+        model[1].weight.data.copy_(first.weight)
+
+    original, model = (nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)) for _ in range(2))
+    model[0].register_load_state_dict_post_hook(copy_to_second)
+    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(["model"])
+    torch.testing.assert_close(model.state_dict(), original.state_dict(), rtol=0, atol=0)
+
+
+def test_buffer_is_restored_when_it_has_separated_from_non_persistent_one() -> None:
+    original, model = nn.Linear(2, 2), nn.Linear(2, 2)
+    for module in (original, model):
+        module.register_buffer("initial", torch.zeros(2), persistent=False)
+        module.register_buffer("average", module.initial)
+    original.average = original.average + 1
+    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(["model"])
+    assert (model.initial.tolist(), model.average.tolist()) == ([0, 0], [1, 1])
+
+
 def test_damage_after_the_verification_uses_the_replica_or_fails() -> None:
     original, model = (nn.Linear(16, 16, bias=False) for _ in range(2))
     source = snapshot_of(model=original)

@@ -48,10 +48,6 @@ class Capture:
     # can be copied during the forward and backward passes; buffers and user objects cannot.
     steady: tuple[bool, ...]
 
-    def by_path(self) -> dict[str, torch.Tensor]:
-        """Return the tensors by their names in the layout."""
-        return {entry.path: tensor for entry, tensor in zip(self.layout.entries, self.tensors, strict=True)}
-
 
 def capture(tracked: Tracked) -> Capture:
     """Compute the layout of the tracked state. Raise `StateError` if a value is untracked or cannot be serialized."""

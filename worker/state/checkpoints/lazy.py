@@ -25,7 +25,7 @@ class LazyCheckpoint:
 
     Attributes:
         description: The state of rank 0.
-        has_all_parameters: False if a sharded model also has plain tensors that differ between ranks.
+        has_all_parameters: False if a sharded model also has plain parameters that differ between ranks.
 
     Raises:
         CheckpointError: If a file is missing or damaged.
@@ -44,6 +44,9 @@ class LazyCheckpoint:
             is_replicated = True
         self.description = self._saved.description
         self.has_all_parameters = is_replicated or not self.description.has_shards
+        if not self.has_all_parameters:
+            # The digests also cover optimizer states, so only the complete index shows whether parameters differ.
+            self.has_all_parameters = read_skeleton(CheckpointReader(path).index.layout).has_all_parameters
         self._placeholders: dict[int, torch.Tensor] = {}
         self._stored: dict[int, StoredTensor] = {}  # By the ID of a placeholder.
 
