@@ -58,10 +58,17 @@ def kind_of(optimizer: torch.optim.Optimizer) -> str:
 
 def free_state(item: Any) -> None:
     """Free the state of an optimizer that is about to be loaded, so that it is not on the device twice."""
-    if is_zero_redundancy(item):
-        item = getattr(item, "optim", None)
-    if _replaces_state_on_load(item):
-        item.state.clear()
+    if can_free_state(item):
+        _local_optimizer(item).state.clear()
+
+
+def can_free_state(item: Any) -> bool:
+    """Return whether :func:`free_state` has an effect on an object."""
+    return _replaces_state_on_load(_local_optimizer(item))
+
+
+def _local_optimizer(item: Any) -> Any:
+    return getattr(item, "optim", None) if is_zero_redundancy(item) else item
 
 
 def is_zero_redundancy(item: object) -> bool:

@@ -41,11 +41,11 @@ from . import (
     tensor_bytes,
 )
 from .capture import identity
-from .checksums import checksums
 from .ddp.optional_wrapper import with_saved_names
 from .group import report
 from .held_modules import HeldModules
-from .items import Items, accessors
+from .items import Items, accessors, is_data_source
+from .load_history import LoadHistory
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
 """The exceptions with which ``load_state_dict()`` rejects a state that does not match its object."""
@@ -69,9 +69,19 @@ class Restorer:
         saved: The saved state.
         unchecked: The items that may intentionally load other values than the saved ones. Their weights are changed
             only by their own ``load_state_dict()``.
+        history: Shared by all restores from ``saved``, which then do not read tensors again that are still intact.
     """
 
-    def __init__(self, items: Items, saved: Saved, unchecked: Collection[str] = ()) -> None:
+    def __init__(
+        self, items: Items, saved: Saved, unchecked: Collection[str] = (), history: LoadHistory | None = None
+    ) -> None:
+        self._history = history or LoadHistory()
+        self._may_repeat = False
+        # These tensors may still have the values that an earlier restore has loaded. The keys are saved indices.
+        self._current: dict[int, torch.Tensor] = {}  # Of the item that is being loaded.
+        self._released: dict[int, torch.Tensor] = {}  # Optimizer state and gradients that were taken from their owners.
+        self._reusable: set[int] = set()  # The released tensors that share no memory.
+        self._hook_changed_weights = False
         self._unchecked = unchecked
         self._items, self._saved = items, saved
         self._coded = saved.description.items
@@ -88,12 +98,25 @@ class Restorer:
         self._overwritten: dict[Any, int] = {}  # The index of the saved tensor, by the `identity` of its target.
         self._ignore_errors = False
 
-    def restore(self, names: Collection[str], *, ignore_errors: bool = False) -> None:
+    def restore(
+        self,
+        names: Collection[str],
+        *,
+        ignore_errors: bool = False,
+        is_final: bool = True,
+        is_true_on_all: Callable[[bool], bool] = bool,
+    ) -> None:
         """Load the named items.
 
         Gradients are restored after the objects that hold tensors, because ``set_optimizer_state_dict`` loads no
         tensors into a new optimizer if gradients exist. They are restored before all other objects, because that
         function would otherwise initialize an optimizer that had not been used yet.
+
+        Args:
+            names: The items.
+            ignore_errors: Whether to skip the items that cannot be loaded yet.
+            is_final: False if the items will be restored again.
+            is_true_on_all: Combines a condition of all ranks. A final restore calls it exactly once.
 
         Raises:
             StateError: If an item does not exist, or rejects its state. The message names the item.
@@ -102,13 +125,18 @@ class Restorer:
         modules = self._of_kind(names, "module")
         objects = self._of_kind(names, "object", "unstarted loader")
         with_tensors = [name for name in objects if _tensor_indices(self._coded[name][1])]
-        for name in objects:
-            with self._loading(name):
-                optimizers.free_state(accelerate_items.unwrap_optimizer(self._object(name)))
+        self._may_repeat = not is_final
+        freed = self._free_optimizers(objects)
         extras: dict[str, Any] = {}
         for name in modules:
             with self._loading(name):
                 extras[name] = self._load_module(name)
+        # Hooks may run collectives, so either all ranks load their modules again, or none does.
+        if is_final and not is_true_on_all(not self._hook_changed_weights):
+            self._reload_modules(extras)
+        if self._needs_device_memory(set(with_tensors) - freed):
+            self._released.clear()
+        self._reusable = self._unshared(self._released)
         self._load_all(with_tensors)
         self._load_all(self._of_kind(names, "value", "declared value"))
         for name, one in extras.items():
@@ -117,6 +145,8 @@ class Restorer:
                     self._load_gradients(name, one)
         self._load_all([name for name in objects if name not in with_tensors])
         self.restore_generators(names)
+        self._released.clear()
+        self._history.names.update(names)
 
     def restore_generators(self, names: Collection[str]) -> None:
         """Load those of the named items that are random number generators."""
@@ -145,6 +175,46 @@ class Restorer:
                 f"failed to restore {name}: {type(error).__name__}: {error}",
                 hint="create the object as in the run that saved it, or start a new run with --resume never",
             ) from error
+        finally:
+            self._current.clear()
+
+    def _free_optimizers(self, names: Collection[str]) -> set[str]:
+        """Take the state from the optimizers that do not need it to load, and return their names."""
+        freed = set()
+        for name in names:
+            with self._loading(name):
+                item = accelerate_items.unwrap_optimizer(self._object(name))
+                if optimizers.can_free_state(item):
+                    self._released |= self._loaded_earlier(name, accessors(item).read)
+                    optimizers.free_state(item)
+                    freed.add(name)
+        return freed
+
+    def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> dict[int, torch.Tensor]:
+        """Return the current tensors of an item by their saved indices, or none during its first restore.
+
+        ``read`` may run collectives, so whether it is called must not depend on this rank's tensors.
+        """
+        if name not in self._history.names:
+            return {}
+        return self._match(self._coded[name][1], self._current_tensors(read))
+
+    def _needs_device_memory(self, names: Collection[str]) -> bool:
+        """Return whether a second copy of some objects needs more device memory than the largest tensor does."""
+        indices = {index for name in names for index in self._on_accelerator(self._coded[name][1]).values()}
+        return sum(self._stored[index].size for index in indices) > max((one.size for one in self._stored), default=0)
+
+    def _unshared(self, tensors: Mapping[int, torch.Tensor]) -> set[int]:
+        """Return the indices of the tensors that share memory neither with each other nor with a declared tensor."""
+        if not tensors:
+            return set()
+        storages = {index: dtensors.local(tensor).untyped_storage() for index, tensor in tensors.items()}
+        users = collections.Counter([*storages.values(), *self._declared_storages()])
+        return {index for index, storage in storages.items() if users[storage] == 1}
+
+    def _declared_storages(self) -> set[torch.UntypedStorage]:
+        shards = filter(has_plain_data, map(dtensors.local, self._items.tensors()))
+        return {shard.untyped_storage() for shard in shards}
 
     def _object(self, name: str) -> Any:
         if (item := self._items.values.get(name)) is None:
@@ -161,7 +231,11 @@ class Restorer:
         extra_indices = _tensor_indices(coded_extras)
         gradients = {index for path, index in extra_indices.items() if path.startswith(".grad.")}
         gradients -= {index for path, index in extra_indices.items() if not path.startswith(".grad.")}
-        targets = {} if name in self._unchecked else self._module_targets(coded_state, module)
+        targets = {}
+        if self._is_loaded_in_place(name, module):
+            targets = self._module_targets(coded_state, module)
+        else:
+            self._current = self._loaded_earlier(name, module.state_dict)
         read = self._weight_reader(coded_state, targets)
         saved_devices: dict[int, torch.device] = {}
 
@@ -174,6 +248,8 @@ class Restorer:
 
         extras: dict[str, Any] = decode(coded_extras, read_extra)
         if "grad" in extras:
+            if name in self._history.names:
+                self._released |= self._match(coded_extras, _gradients(module))
             self._bucket_views |= module_extras.clear_gradients(module)
         module_extras.load_buffers(
             module,
@@ -181,18 +257,47 @@ class Restorer:
             transient=not self._saved.resized,  # A non-persistent buffer may depend on the rank or on the world size.
             to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
         )
-        is_loaded = bool(targets) and _load_in_place(module, decode(coded_state, read), targets.values())
-        if not is_loaded:
+        if targets:
+            self._load_in_place(module, decode(coded_state, read), targets)
+        else:
             _load_weights(module, decode(coded_state, self._weight_reader(coded_state, {})))
         module_extras.load_flags(module, extras)
         del extras["buffers"]
         return extras
 
+    def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
+        return name not in self._unchecked and _has_standard_load(module)
+
+    def _load_in_place(self, module: torch.nn.Module, state: Any, targets: Mapping[int, torch.Tensor]) -> None:
+        """Load a state that contains a module's own tensors, and read those again that a hook has changed.
+
+        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values into it afterward.
+        """
+        own = {self._stored[index]: tensor for index, tensor in targets.items()}
+        self._history.record(own)
+        _load_weights(module, state)
+        for entry in own.keys() - self._history.intact(own):
+            self._hook_changed_weights = True
+            self._saved.read_into(entry, own[entry])
+
+    def _reload_modules(self, extras: Mapping[str, Any]) -> None:
+        """Load modules from a copy, because a hook may have derived values from weights that another had changed."""
+        for name, one in extras.items():
+            with self._loading(name):
+                module = self._object(name)
+                coded = self._coded[name][1]
+                if self._is_loaded_in_place(name, module):
+                    _load_weights(module, decode(coded, self._weight_reader(coded, {})))
+                    module_extras.load_flags(module, one)
+
     def _load_gradients(self, name: str, extras: dict[str, Any]) -> None:
         indices = _tensor_indices(self._coded[name][2])
+        reused = {parameter: self._reuse(indices[f".grad.{parameter}"]) for parameter in extras["grad"]}
+        extras["grad"] |= {parameter: gradient for parameter, gradient in reused.items() if gradient is not None}
 
         def fill(parameter: str, target: torch.Tensor) -> None:
-            self._saved.read_into(self._stored[indices[f".grad.{parameter}"]], target)
+            if target is not reused[parameter]:
+                self._fill(indices[f".grad.{parameter}"], target)
 
         module_extras.load_gradients(self._object(name), extras, self._bucket_views, fill)
 
@@ -201,15 +306,19 @@ class Restorer:
 
         As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that its hooks still run.
         """
-        if not _has_standard_load(module):
-            return {}
         current = self._current_tensors(module.state_dict)
         buffers = collections.Counter(_shard_identity(one) for _, one in module.named_buffers(remove_duplicate=False))
         # A tied buffer may have separated from a non-persistent one, whose values would overwrite it.
         untied_buffers = {key for key, count in buffers.items() if count == 1}
         registered = untied_buffers.union(map(_shard_identity, module.parameters()))
         own = {path: tensor for path, tensor in current.items() if _shard_identity(tensor) in registered}
-        return self._match(coded, own)
+        # The readers put these tensors elsewhere, so a target would not receive the saved values.
+        kept = _kept_indices(coded)
+        return {
+            index: tensor
+            for index, tensor in self._match(coded, own).items()
+            if index not in kept and _shard_identity(self._contained.get(index, tensor)) == _shard_identity(tensor)
+        }
 
     def _match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
         """Return those of some tensors that can hold the saved tensor with the same path, by its index."""
@@ -228,8 +337,7 @@ class Restorer:
 
         It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are moved first.
         """
-        paths = _tensor_indices(coded)
-        kept = {index for path, index in paths.items() if "._extra_state" in path or path.startswith(".extras.")}
+        kept = _kept_indices(coded)
 
         @functools.cache
         def read(index: int) -> torch.Tensor:
@@ -244,6 +352,8 @@ class Restorer:
 
     def _load(self, name: str) -> None:
         kind, value, *gradient = self._coded[name]
+        if kind in ("value", "declared value") and _tensor_indices(value) and not self._on_accelerator(value):
+            self._current = self._loaded_earlier(name, lambda: self._items.values[name])
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
         elif kind in ("object", "generator"):
@@ -267,7 +377,12 @@ class Restorer:
 
     def _load_object(self, name: str, coded: Any) -> None:
         item = accelerate_items.unwrap_optimizer(self._object(name))
+        # Only objects that the restore check also reads are read here. Held modules are loaded in place.
+        is_readable = self._coded[name][0] == "object" and name not in self._unchecked and not is_data_source(item)
+        if is_readable and not isinstance(item, HeldModules) and not optimizers.can_free_state(item):
+            self._current = self._loaded_earlier(name, accessors(item).read)
         state = self._decode_for(name, item, coded)
+        self._current.clear()
         if isinstance(item, torch.optim.Optimizer):
             optimizers.load(item, accessors(item).load, state, moved=self._moved_parameters(item))
         else:
@@ -318,6 +433,11 @@ class Restorer:
         targets = self._find_targets(item, owned) if is_sharded else {}
         with suppress(torch.OutOfMemoryError):
             return self._decode_into(coded, targets)
+        if name in self._history.names:
+            self._current.clear()
+            self._released.clear()
+            with suppress(torch.OutOfMemoryError):
+                return self._decode_into(coded, targets)
         report(
             f"warning: the device has no memory for a second copy of {name}, so State overwrites its current tensors; "
             "if they share memory with another object, create them with clone()"
@@ -334,8 +454,7 @@ class Restorer:
             return {}
         weights = self._weight_indices()
         weight_indices = set(weights.values())
-        shards = filter(has_plain_data, map(dtensors.local, self._items.tensors()))
-        declared = {shard.untyped_storage() for shard in shards}
+        declared = self._declared_storages()
         targets = {}
         for path, index in indices.items():
             if path not in current or not self._can_hold(current[path], index):
@@ -394,17 +513,38 @@ class Restorer:
 
     def _read(self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None) -> torch.Tensor:
         """Return a saved tensor, either in an existing tensor or in a new one on its saved device or on the host."""
-        entry = self._stored[index]
         target = self._contained.get(index, target)
         if target is not None and self._has_layout(target, index):
-            self._saved.read_into(entry, target)
+            self._current[index] = target
+            self._fill(index, target)
             return target
+        if target is None and on_device and (reused := self._reuse(index)) is not None:
+            return reused
         tensor = self._allocate(index, self._device(index) if on_device and target is None else HOST)
-        self._saved.read_into(entry, tensor)
+        self._fill(index, tensor)
         if target is None:
             return tensor
         _update_in_place(target, tensor)
         return target
+
+    def _reuse(self, index: int) -> torch.Tensor | None:
+        """Return a released tensor if it is intact and can replace a new one. A changed one is freed."""
+        tensor = self._released.get(index)
+        if tensor is None or index not in self._reusable or not self._can_hold(tensor, index):
+            return None
+        del self._released[index]
+        return tensor if self._history.intact({self._stored[index]: tensor}) else None
+
+    def _fill(self, index: int, target: torch.Tensor) -> None:
+        """Give a tensor the saved values. They are read only if the result of an earlier restore is not intact."""
+        entry = self._stored[index]
+        earlier = self._current.pop(index, self._released.pop(index, None))
+        if earlier is None or not self._history.intact({entry: earlier}):
+            self._saved.read_into(entry, target)
+            if self._may_repeat:
+                self._history.record({entry: target})
+        elif earlier is not target:
+            dtensors.local(target).detach().copy_(dtensors.local(earlier).detach())
 
     def _allocate(self, index: int, device: torch.device) -> torch.Tensor:
         entry = self._stored[index]
@@ -426,15 +566,14 @@ def _has_standard_load(module: torch.nn.Module) -> bool:
     return type(module).load_state_dict is torch.nn.Module.load_state_dict
 
 
-def _load_in_place(module: torch.nn.Module, state: dict[str, Any], own: Collection[torch.Tensor]) -> bool:
-    """Load a state that contains a module's ``own`` tensors, and return whether they have kept the saved values.
+def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the gradients of a module by their paths in its extras."""
+    return {f".grad.{name}": one.grad for name, one in module.named_parameters() if one.grad is not None}
 
-    A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values into it afterward.
-    """
-    shards = [dtensors.local(tensor) for tensor in own]
-    expected = checksums(shards)
-    _load_weights(module, state)
-    return checksums(shards) == expected
+
+def _kept_indices(coded: Any) -> set[int]:
+    paths = _tensor_indices(coded)
+    return {index for path, index in paths.items() if "._extra_state" in path or path.startswith(".extras.")}
 
 
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:

@@ -54,6 +54,7 @@ from reknit.worker.state.checkpoints.source import CheckpointSource
 from reknit.worker.state.group import Group
 from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.items import Items
+from reknit.worker.state.load_history import LoadHistory
 from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState, Source
 from reknit.worker.state.snapshots import transfer
@@ -71,7 +72,7 @@ T = TypeVar("T")
 _MIB = 2**20
 _TARGET_MIB = 256
 _RANKS = 2
-LOOPS = 2  # The usual script loops over epochs and batches, and each loop restores the state.
+_LOOPS = 2  # The usual script loops over epochs and batches, and each loop restores the state.
 _SECRET = secrets.token_hex()
 _TRAINED_MIB = [32] * 4
 _FROZEN_MIB = [256] + [32] * 20
@@ -154,11 +155,13 @@ def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> P
     return written.part
 
 
-def _restore(source: Source, items: Items, group: Group, loops: int = LOOPS, unchecked: Sequence[str] = ()) -> None:
+def _restore(source: Source, items: Items, group: Group, unchecked: Sequence[str] = ()) -> None:
     with contextlib.closing(SavedState(source, group.rank, group.size)) as saved:
         saved.verify(lambda: dict(items.sharded_tensors()))
-        for _ in range(loops):
-            Restorer(items, saved, unchecked).restore(items.values)
+        history = LoadHistory()
+        for depth in range(1, _LOOPS + 1):
+            restorer = Restorer(items, saved, unchecked, history)
+            restorer.restore(items.values, is_final=depth == _LOOPS, is_true_on_all=group.is_true_on_all)
         check_restored(items, saved, items.values, group)
 
 
@@ -168,7 +171,7 @@ def _from_checkpoint(path: Path, items: Items, group: Group) -> None:
 
 def _through_host_copy(path: Path, items: Items, group: Group) -> None:
     """Restore a model that must receive new tensors, as an EMA on the CPU or a DeepSpeed engine does."""
-    _restore(CheckpointSource(path), items, group, loops=1, unchecked=["model"])
+    _restore(CheckpointSource(path), items, group, unchecked=["model"])
 
 
 def _from_memory(parts: Sequence[Part], files: Sequence[int], items: Items, group: Group) -> None:
@@ -239,14 +242,16 @@ def measure() -> list[Cost]:
             subject = f"a rank that restores {_STATE_MIB // size:,} MiB {name}"
             costs.append(Cost(f"MiB of temporary host memory of {subject}", round(max(peaks)), _TARGET_MIB))
             if load is from_checkpoint:
-                cost = f"Bytes read by {subject} in {LOOPS} nested loops, relative to that state"
-                costs.append(Cost(cost, max(amplifications), 1 + LOOPS))
+                cost = f"Bytes read by {subject} in {_LOOPS} nested loops, relative to that state"
+                costs.append(Cost(cost, max(amplifications), 2))
         results = _on_ranks(_RANKS, functools.partial(_observe, functools.partial(_through_host_copy, path)))
         peaks, amplifications = zip(*results, strict=True)
         copy_mib = sum(_TRAINED_MIB + _FROZEN_MIB) // _RANKS
         cost = f"MiB of temporary host memory for an item of {copy_mib} MiB that cannot be loaded in place"
-        costs.append(Cost(f"{cost} (the target includes one copy)", round(max(peaks)), copy_mib + _TARGET_MIB))
-        costs.append(Cost("Bytes read by a rank with a single loop, relative to its state", max(amplifications), 2))
+        label = f"Exception to the limit of {_TARGET_MIB} MiB, by one full copy"
+        costs.append(Cost(f"{label}: {cost}", round(max(peaks)), copy_mib + _TARGET_MIB))
+        cost = f"Bytes read by a rank with such an item in {_LOOPS} nested loops, relative to its state"
+        costs.append(Cost(cost, max(amplifications), 2))
     for file in files:
         os.close(file)
     return costs

@@ -34,7 +34,7 @@ from reknit.worker.state.snapshots.parts import Copy, Part
 
 from . import model
 from .cost import Cost
-from .restore_memory import LOOPS, bytes_read
+from .restore_memory import bytes_read
 
 _SAVED_RANKS = 512
 _NEW_RANKS = 448
@@ -200,10 +200,9 @@ def _measure_resize(name: str, before: Mesh, after: Mesh) -> list[Cost]:
         megabytes = read(snapshot, after, worst) / 1e6
         costs.append(Cost(f"MB of metadata that the worst rank reads from {source} {resize}", megabytes, _TARGET_MB))
     share = sum(4 * after.block(0, stored).numel for stored in model.description(0, 1, layers=1).tensors)
-    # A new shard overlaps at most three saved ones, and each of them is read to verify it and again for each loop.
-    passes = 1 + LOOPS
-    cost = f"Tensor bytes that the worst rank reads in {LOOPS} nested loops {resize}, relative to a full share"
-    return [*costs, Cost(cost, passes * largest / share, passes * 3 * _NEW_RANKS / _SAVED_RANKS, extrapolated=True)]
+    # A new shard overlaps at most three saved ones, and each of them is read to verify it and again to load it.
+    cost = f"Tensor bytes that the worst rank reads {resize}, relative to a full share"
+    return [*costs, Cost(cost, 2 * largest / share, 2 * 3 * _NEW_RANKS / _SAVED_RANKS, extrapolated=True)]
 
 
 def measure() -> list[Cost]:

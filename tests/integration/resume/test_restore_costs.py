@@ -18,6 +18,7 @@ from reknit.worker.state.capture import capture
 from reknit.worker.state.checksums import RunningChecksum, device_checksums
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import Items
+from reknit.worker.state.load_history import LoadHistory
 from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.snapshots.contents import PartContents, append_metadata
@@ -72,6 +73,68 @@ def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
     assert torch.equal(model.weight, original.weight)
 
 
+class Average:
+    """An EMA that uses its own tensor while it loads."""
+
+    def __init__(self) -> None:
+        self.mean = torch.rand(16, 16)
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        return {"mean": self.mean}
+
+    def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
+        self.mean.zero_().add_(state["mean"])
+
+
+def trained() -> dict[str, Any]:
+    model = nn.Linear(16, 16, bias=False)
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.rand(16)).sum().backward()
+    optimizer.step()
+    return {"model": model, "optimizer": optimizer, "average": Average()}
+
+
+def tensors_of(values: dict[str, Any]) -> dict[str, torch.Tensor]:
+    weight = values["model"].weight
+    return {"weight": weight, "grad": weight.grad, "mean": values["average"].mean, **values["optimizer"].state[weight]}
+
+
+@pytest.mark.parametrize("unchecked", [[], ["model"]])
+@pytest.mark.parametrize("changed", [None, "weight", "grad", "mean", "exp_avg"])
+def test_repeated_restore_reads_only_changed_tensors(changed: str | None, unchecked: list[str]) -> None:
+    original, values = trained(), trained()
+    source = snapshot_of(**original)
+    arguments = Items(values), SavedState(source, 0, 1), unchecked, LoadHistory()
+    Restorer(*arguments).restore(values, is_final=False)
+    if changed:
+        tensors_of(values)[changed].data.neg_()
+    source.reads.clear()
+    Restorer(*arguments).restore(values)
+    assert sum(size for _, size in source.reads) == (tensors_of(values)[changed].nbytes if changed else 0)
+    torch.testing.assert_close(tensors_of(values), tensors_of(original), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("changes_weights", [False, True])
+def test_ranks_load_equally_often_when_hook_changes_weights_on_one(changes_weights: bool) -> None:
+    def hook(*_: object) -> None:
+        calls.append("load")
+        if changes_weights:
+            model.weight.data.zero_()
+
+    def is_true_on_all(condition: bool) -> bool:
+        calls.append(condition)
+        return False
+
+    calls: list[object] = []
+    original, model = nn.Linear(4, 4), nn.Linear(4, 4)
+    model.register_load_state_dict_pre_hook(hook)
+    arguments = Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1), (), LoadHistory()
+    for is_final in (False, True):
+        Restorer(*arguments).restore(["model"], is_final=is_final, is_true_on_all=is_true_on_all)
+        assert torch.equal(model.weight, original.weight)
+    assert calls == ["load", "load", not changes_weights, "load"]
+
+
 def test_unchecked_module_may_keep_its_own_weights() -> None:
     model = nn.Linear(4, 4)
     initial = model.weight.clone()
@@ -113,6 +176,7 @@ def test_damage_after_the_verification_uses_the_replica_or_fails() -> None:
     restorer.restore(["model"])
     assert torch.equal(model.weight, original.weight)
     source.data[0][1, 300] ^= 1
+    model.weight.data.zero_()
     with pytest.raises(CheckpointError):
         restorer.restore(["model"], ignore_errors=True)
     with pytest.raises(CheckpointError):

@@ -22,6 +22,7 @@ from reknit.worker.state import dtensors, prepared_schedulers, random_state
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items import Items
+from reknit.worker.state.load_history import LoadHistory
 from reknit.worker.state.options import Options
 from reknit.worker.state.random_state import RandomState
 from reknit.worker.state.restore import Restorer
@@ -128,6 +129,7 @@ class Loops:
             )
         self.skipped_steps = SkippedSteps(coordinator)
         self._saved = coordinator.start_training(items, options)
+        self._load_history = LoadHistory()
         self._target = Position([], random_state.capture(self._device))
         self._values: dict[str, Any] = {}
         self._shared_generators: set[str] = set()
@@ -308,7 +310,7 @@ class Loops:
         """Restore the named items before the first loop starts, and return whether there is a saved state."""
         if self._saved is not None:
             self._items.check_saved(self._saved.description.items, names)
-            Restorer(self._items, self._saved, self._options.skip_restore_check).restore(names)
+            self._restorer(self._saved).restore(names, is_final=False)
         return self._saved is not None
 
     @property
@@ -594,8 +596,8 @@ class Loops:
         ):  # It has been loaded already, and would resume in the next epoch again.
             names -= {name for name in iterated if self._items.values[name] is loop.iterable}
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}))
-        restorer = Restorer(self._items, saved, self._options.skip_restore_check)
-        restorer.restore(names)
+        restorer = self._restorer(saved)
+        restorer.restore(names, is_true_on_all=group.is_true_on_all)
         check_restored(self._items, saved, names - iterated - self._options.skip_restore_check, group)
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
@@ -625,7 +627,10 @@ class Loops:
         names = self._saved.description.items.keys() - {LOOPS}
         if self._saved.resized or self._values["iterable"] is None:
             names -= set(self._values.get("iterable_names", ()))  # Its loop decides whether the position is valid.
-        Restorer(self._items, self._saved, self._options.skip_restore_check).restore(names, ignore_errors=True)
+        self._restorer(self._saved).restore(names, ignore_errors=True, is_final=False)
+
+    def _restorer(self, saved: SavedState) -> Restorer:
+        return Restorer(self._items, saved, self._options.skip_restore_check, self._load_history)
 
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""
