@@ -185,7 +185,7 @@ def _apply_heartbeats(state: MembershipState) -> MembershipState:
 
 
 def _apply_event(state: MembershipState, event: Event, input_: ReducerInput) -> Decision[MembershipState]:
-    log_state = restart_mode.apply(apply_event(state.log_state, event, input_.seq, input_.at), event)
+    log_state = restart_mode.apply(apply_event(state.log_state, event, input_.seq, input_.at), event, input_.seq)
     log_state = growth.apply(state.log_state, log_state, event, max(input_.at, log_state.clock))
     requests = runs.apply(state.runs, log_state, event, input_.seq, input_.at)
     if requests is not state.runs:

@@ -6,7 +6,6 @@ the same state. Events of another run, of a terminated incarnation or of an earl
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Iterable
 from typing import Literal
@@ -26,6 +25,7 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     NodeQuarantined,
+    NodeReady,
     RingBroken,
     RingRecovered,
     StepsCommitted,
@@ -46,6 +46,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.run import lifecycle
+from reknit.runtime import frozen
 from reknit.runtime.errors import EXTERNAL_EXIT_CODES
 from reknit.runtime.formatting import exception_line
 from reknit.sampling.sample_order import known_schedule
@@ -84,13 +85,13 @@ from .state import (
 
 def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) -> LogState:
     """Return a job's membership state after one event, or the same object if the event has no effect."""
-    now = dataclasses.replace(log_state, clock=max(log_state.clock, at))
+    now = frozen.replace(log_state, clock=max(log_state.clock, at))
     after = _dispatch(now, event, seq)
     return log_state if after is now else after
 
 
 def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
-    change = dataclasses.replace
+    change = frozen.replace
     match event:
         case JobSubmitted() if lifecycle.is_run_start(event, log_state.run, over=log_state.over is not None):
             return _submitted(log_state, event)
@@ -118,6 +119,8 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             return _node_joined(log_state, event, seq)
         case AgentLeft():
             return _node_left(log_state, event)
+        case NodeReady(run=log_state.run):  # An abridged replay omits the `worker.started` events of an old spare.
+            return mark_node_found(log_state, event.node)
         case NodeQuarantined() if event.run == log_state.run:
             return change(
                 log_state,
@@ -142,7 +145,7 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
 
 
 def _committed(log_state: LogState, step: int) -> LogState:
-    return dataclasses.replace(log_state, has_committed=True, committed=max(log_state.committed, step + 1))
+    return frozen.replace(log_state, has_committed=True, committed=max(log_state.committed, step + 1))
 
 
 def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
@@ -177,8 +180,8 @@ def _drain(log_state: LogState, event: DrainRequested) -> LogState:
         return remediation.record_replacement(log_state, target)
     node = log_state.nodes.get(target)
     if node is None:
-        return dataclasses.replace(log_state, drains=log_state.drains | {target})
-    return dataclasses.replace(log_state, nodes=put(log_state.nodes, target, dataclasses.replace(node, draining=True)))
+        return frozen.replace(log_state, drains=log_state.drains | {target})
+    return frozen.replace(log_state, nodes=put(log_state.nodes, target, frozen.replace(node, draining=True)))
 
 
 def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
@@ -197,8 +200,8 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
         log_state = _retain_node_workers(log_state, event.node, seq)
         before = log_state.nodes.get(event.node)
         if before is not None and not before.left:
-            same = dataclasses.replace(before, client_id=event.client_id, seq=seq)
-            return dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, same))
+            same = frozen.replace(before, client_id=event.client_id, seq=seq)
+            return frozen.replace(log_state, nodes=put(log_state.nodes, event.node, same))
     resumed = bool(log_state.nodes) and all(known.left for known in log_state.nodes.values())
     # If all nodes were preempted and now return, this is not flapping, and earlier failures are forgiven.
     dampers = {} if resumed else log_state.dampers
@@ -210,7 +213,7 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
     started = {
         name: s for name, s in log_state.started.items() if s.node != event.node
     }  # Forget the old agent's workers.
-    return dataclasses.replace(
+    return frozen.replace(
         log_state, nodes=put(log_state.nodes, event.node, node), started=started, dampers=dampers, last_exit=None
     )
 
@@ -218,10 +221,9 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
 def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
     """Retain a node's workers when its agent registers again after the event log was lost."""
     workers = {
-        name: dataclasses.replace(w, seq=max(w.seq, seq)) if w.node == node else w
-        for name, w in log_state.workers.items()
+        name: frozen.replace(w, seq=max(w.seq, seq)) if w.node == node else w for name, w in log_state.workers.items()
     }
-    return dataclasses.replace(log_state, workers=workers)
+    return frozen.replace(log_state, workers=workers)
 
 
 def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
@@ -233,10 +235,10 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     ):
         return log_state
     if node is not None:
-        left = dataclasses.replace(node, left=True, lost=event.lost, gave_up=event.gave_up)
-        log_state = dataclasses.replace(log_state, nodes=put(log_state.nodes, event.node, left))
+        left = frozen.replace(node, left=True, lost=event.lost, gave_up=event.gave_up)
+        log_state = frozen.replace(log_state, nodes=put(log_state.nodes, event.node, left))
     if not event.lost:
-        log_state = dataclasses.replace(log_state, last_exit=event)
+        log_state = frozen.replace(log_state, last_exit=event)
     if event.lost and log_state.mode == "ring":
         return log_state  # The node may only be partitioned, so its starting workers may still register.
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
@@ -255,22 +257,22 @@ def _broken(log_state: LogState, event: RingBroken) -> LogState:
     names = {m.worker for m in log_state.members}
     if (event.worker, event.incarnation) not in log_state.member_keys or event.peer not in names - {event.worker}:
         return log_state
-    return dataclasses.replace(log_state, breaks=(*log_state.breaks, event))
+    return frozen.replace(log_state, breaks=(*log_state.breaks, event))
 
 
 def _reset_link_history(log_state: LogState) -> LogState:
     """Reset the history of connection failures, because the current all-reduce ring has completed a step."""
     inside = {m.worker for m in log_state.members}
-    return dataclasses.replace(log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside)
+    return frozen.replace(log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside)
 
 
 def _restored(log_state: LogState, event: CheckpointRestored) -> LogState:
     base = log_state.base if log_state.has_committed else event.step
     workers, restorer = log_state.workers, log_state.workers.get(event.worker)
     if restorer is not None and restorer.key not in log_state.endings:  # The other workers sync from this worker.
-        workers = put(workers, restorer.worker, dataclasses.replace(restorer, current=True))
+        workers = put(workers, restorer.worker, frozen.replace(restorer, current=True))
     # A state restored from memory was committed, even if the event log does not show that yet.
-    return dataclasses.replace(
+    return frozen.replace(
         log_state,
         committed=event.step,
         base=base,
@@ -281,9 +283,9 @@ def _restored(log_state: LogState, event: CheckpointRestored) -> LogState:
 
 def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
     if event.generation <= log_state.generation:
-        return dataclasses.replace(log_state, world_seq=max(seq, log_state.world_seq))
+        return frozen.replace(log_state, world_seq=max(seq, log_state.world_seq))
     before = log_state.members
-    log_state = dataclasses.replace(log_state, generation=event.generation, world_seq=seq)
+    log_state = frozen.replace(log_state, generation=event.generation, world_seq=seq)
     if event.run == log_state.run and event.generation < log_state.generation_base:
         log_state = _inherit(log_state, event)
     if event.run != log_state.run:
@@ -301,24 +303,24 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
             if any(e.source == "progress" and e.certain for e in about):  # The worker was evicted for hanging.
                 alone, hung = _is_single_node(log_state.nodes.values()), f"{member.worker} hung"
                 dampers = quarantine.failed(log_state.dampers, member.node, log_state.clock, hung, alone=alone)
-                log_state = dataclasses.replace(log_state, dampers=dampers)
+                log_state = frozen.replace(log_state, dampers=dampers)
     if event.status == "running" and not any(w.current and w.key in now for w in log_state.workers.values()):
         # No member has the state yet, so all start together from a checkpoint or from initial weights.
         workers = {
-            name: dataclasses.replace(w, current=True) if w.key in now else w for name, w in log_state.workers.items()
+            name: frozen.replace(w, current=True) if w.key in now else w for name, w in log_state.workers.items()
         }
-        log_state = dataclasses.replace(log_state, workers=workers)
+        log_state = frozen.replace(log_state, workers=workers)
     old = {(m.worker, m.incarnation) for m in before}
     has_ring = bool(now) and (event.status == "running" or (log_state.has_ring and bool(old & now)))
     oldest_running_generation = log_state.oldest_running_generation if event.planned else event.generation
-    return dataclasses.replace(
+    return frozen.replace(
         log_state, world=event, breaks=(), has_ring=has_ring, oldest_running_generation=oldest_running_generation
     )
 
 
 def _inherit(log_state: LogState, world: WorldChanged) -> LogState:
     """Apply a membership from an earlier event log. Its workers are monitored even if they never register here."""
-    log_state = dataclasses.replace(log_state, restarts=max(log_state.restarts, world.restarts))
+    log_state = frozen.replace(log_state, restarts=max(log_state.restarts, world.restarts))
     if world.mode != "ring":
         return log_state
     workers = dict(log_state.workers)
@@ -329,7 +331,7 @@ def _inherit(log_state: LogState, world: WorldChanged) -> LogState:
         if workers.setdefault(member.worker, inherited).key != inherited.key:
             evidence = make_evidence("join", member.worker, member.worker, "replaced by another process")
             log_state = end_incarnation(log_state, inherited.key, Termination("died", evidence, member.node))
-    return dataclasses.replace(log_state, workers=workers)
+    return frozen.replace(log_state, workers=workers)
 
 
 def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
@@ -341,12 +343,12 @@ def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
     if (
         processes < log_state.member_keys and not event.partitioned
     ):  # Removing a dead worker does not repair other links.
-        return dataclasses.replace(log_state, linkage=log_state.linkage.among({worker for worker, _ in processes}))
+        return frozen.replace(log_state, linkage=log_state.linkage.among({worker for worker, _ in processes}))
     if processes != log_state.member_keys or not log_state.breaks:
-        return dataclasses.replace(
+        return frozen.replace(
             log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned | set(event.partitioned)
         )
-    return dataclasses.replace(
+    return frozen.replace(
         log_state,
         relinks=log_state.relinks + 1,
         links=links_with_this_break(log_state),
@@ -373,14 +375,14 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
         case WorkerDying() if log_state.open:
             return _mark_exiting(log_state, event)
         case WorkerExited() if log_state.open and log_state.mode != "ring":
-            return dataclasses.replace(log_state)  # `restart_mode` records the exit, and needs the advanced clock.
+            return frozen.replace(log_state)  # `restart_mode` records the exit, and needs the advanced clock.
         case WorkerExited() if log_state.open:
             return _exited(log_state, event)
         case WorkerFailed() if log_state.open and event.rank < 0:
             return _failed(log_state, event)
         case WorkerLeasing() if log_state.open:
             process = {(event.worker, event.incarnation)}
-            return dataclasses.replace(
+            return frozen.replace(
                 log_state, leasing=log_state.leasing - process if event.over else log_state.leasing | process
             )
         case WorkerLeaving() | WorkerCaughtUp() | WorkerFinished() | WorkerStuck() | WorkerUnreachable():
@@ -421,7 +423,7 @@ def _started(log_state: LogState, event: WorkerStarted) -> LogState:
     if log_state.mode == "ring":  # In restart mode, `node.ready` lists the processes.
         started = put(started, event.worker, StartedProcess(event.worker, event.incarnation, event.node))
     log_state = mark_node_found(log_state, event.node)
-    return dataclasses.replace(log_state, started=started, drains=log_state.drains - {event.worker})
+    return frozen.replace(log_state, started=started, drains=log_state.drains - {event.worker})
 
 
 def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
@@ -513,9 +515,9 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
         if not any(_is_of(f, process) for f in log_state.failures):
             log_state = _record_failure(log_state, process, event, registered=registered)
         if not is_exempt and any(f.counts and _is_of(f, process) for f in log_state.failures):
-            log_state = dataclasses.replace(log_state, restarts=log_state.restarts + 1)
+            log_state = frozen.replace(log_state, restarts=log_state.restarts + 1)
     if before is not None:
-        return end_incarnation(log_state, process, dataclasses.replace(before, code=event.code))
+        return end_incarnation(log_state, process, frozen.replace(before, code=event.code))
     evidence = make_evidence(
         "exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})"
     )
@@ -560,7 +562,7 @@ def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
     log_state = _record_failure(log_state, process, event, registered=worker is not None)
     evidence = make_evidence("exit", event.worker, event.worker, f"script raised {failure_line(event)}")
     if before is not None:  # The exit was reported first, and this event supplies the cause.
-        return end_incarnation(log_state, process, dataclasses.replace(before, evidence=evidence))
+        return end_incarnation(log_state, process, frozen.replace(before, evidence=evidence))
     if worker is None:
         return log_state  # The exit event that follows ends the incarnation.
     return end_incarnation(log_state, process, Termination("died", evidence, worker.node))
@@ -597,13 +599,13 @@ def _record_failure(
         failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
     if failure.is_script_error and not failure.leased:
         attempt = ring_retries.with_failure(log_state, failure)
-        failure = dataclasses.replace(failure, counts=attempt.first == process)
-        log_state = dataclasses.replace(log_state, ring_attempt=attempt)
+        failure = frozen.replace(failure, counts=attempt.first == process)
+        log_state = frozen.replace(log_state, ring_attempt=attempt)
     dampers = log_state.dampers
     if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
         alone = _is_single_node(log_state.nodes.values())
         dampers = quarantine.failed(dampers, _node_of(log_state, process), log_state.clock, failure.text, alone=alone)
-    return dataclasses.replace(
+    return frozen.replace(
         log_state,
         dampers=dampers,
         failures=(*log_state.failures, failure)[-_KEPT_FAILURES:],
@@ -670,7 +672,7 @@ def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Lo
         return log_state
     reason = _rejection_reason(log_state, known, event)
     if reason:
-        return dataclasses.replace(log_state, refusals=put(log_state.refusals, process, reason))
+        return frozen.replace(log_state, refusals=put(log_state.refusals, process, reason))
     if known is not None and known.key not in log_state.endings:
         detail = f"replaced by incarnation {event.incarnation}"
         evidence = make_evidence("join", event.worker, event.worker, detail)
@@ -691,7 +693,7 @@ def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Lo
         content=event.terms.content,
         code=event.terms.code,
     )
-    return dataclasses.replace(
+    return frozen.replace(
         log_state,
         terms=log_state.terms or event.terms,
         workers=put(log_state.workers, event.worker, worker),
@@ -729,21 +731,21 @@ def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
     )
     if not difference:
         return log_state
-    return dataclasses.replace(log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference))
+    return frozen.replace(log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference))
 
 
 def _on_registered_again(log_state: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
     """Handle a worker process that registers a second time, after an eviction or in a new event log."""
     ending = log_state.endings.get(known.key)
     terms = event.terms
-    log_state = dataclasses.replace(log_state, terms=log_state.terms or terms)
+    log_state = frozen.replace(log_state, terms=log_state.terms or terms)
     if ending is None:
         return update_worker(log_state, known, client_id=event.client_id, content=terms.content, code=terms.code)
     if ending.how != "evicted":
         return log_state
     endings = {process: e for process, e in log_state.endings.items() if process != known.key}
     return update_worker(
-        dataclasses.replace(_on_returned(log_state, known), endings=endings),
+        frozen.replace(_on_returned(log_state, known), endings=endings),
         known,
         client_id=event.client_id,
         has_state_of=event.has_state_of,
@@ -760,9 +762,7 @@ def _on_returned(log_state: LogState, known: Worker) -> LogState:
     if ending is None or ending.how != "evicted":
         return log_state
     damper = quarantine.record_worker_rejoin(log_state.dampers.get(known.node, NodeFailureHistory()), log_state.clock)
-    return dataclasses.replace(
-        mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper)
-    )
+    return frozen.replace(mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper))
 
 
 def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
@@ -779,13 +779,13 @@ def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
 def _on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     """Record that a worker was rejected, either when it registered or later by the other workers."""
     process = (event.worker, event.incarnation)
-    log_state = dataclasses.replace(log_state, refused=log_state.refused | {process})
+    log_state = frozen.replace(log_state, refused=log_state.refused | {process})
     known = live_worker(log_state, *process)
     if known is None or process in log_state.refusals:  # The rejection was for a different process with this ID.
         return log_state
     evidence = make_evidence("verification", event.worker, "peers", "data or results differ from the other workers'")
     return end_incarnation(
-        dataclasses.replace(log_state, refusals=put(log_state.refusals, process, event.reason)),
+        frozen.replace(log_state, refusals=put(log_state.refusals, process, event.reason)),
         process,
         Termination("died", evidence, known.node),
     )

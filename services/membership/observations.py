@@ -7,7 +7,6 @@ next heartbeat.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 
 from reknit.events import (
@@ -22,6 +21,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
+from reknit.runtime import frozen
 
 from . import tracing
 from .phi_accrual import EVIDENCE, LATE, Window
@@ -95,7 +95,7 @@ def apply_heartbeats(
         window = streams.get(key)
         streams[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
         disconnected.pop(key, None)
-    return dataclasses.replace(
+    return frozen.replace(
         local,
         last_heartbeat=last_heartbeat,
         heartbeat_interval=interval,
@@ -135,18 +135,18 @@ def note_event(log_state: LogState, local: LocalObservations, event: Event, now:
         noticed = local.noticed
         if ("ring", event.peer) not in noticed:
             noticed = put(noticed, ("ring", event.peer), now)
-        local = dataclasses.replace(local, breaks_since=since, noticed=noticed)
+        local = frozen.replace(local, breaks_since=since, noticed=noticed)
     elif isinstance(event, WorkerStuck):
-        local = dataclasses.replace(local, noticed=put(local.noticed, ("frozen", event.worker), now))
+        local = frozen.replace(local, noticed=put(local.noticed, ("frozen", event.worker), now))
     elif isinstance(event, WorkerUnreachable):
-        local = dataclasses.replace(local, noticed=put(local.noticed, ("unreachable", event.worker), now))
+        local = frozen.replace(local, noticed=put(local.noticed, ("unreachable", event.worker), now))
     elif isinstance(event, WorkerRegistered) and (event.worker, event.incarnation) not in log_state.member_keys:
         # Monitor the worker from now on, even if it never sends a heartbeat.
-        return dataclasses.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now)))
+        return frozen.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now)))
     elif isinstance(event, AgentJoined):  # Discard observations about the node's previous agent.
         key = node_key(event.node)
         gone = {k: at for k, at in local.disconnected.items() if k != key}
-        local = dataclasses.replace(
+        local = frozen.replace(
             local, disconnected=gone, streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now))
         )
     return local
@@ -154,7 +154,7 @@ def note_event(log_state: LogState, local: LocalObservations, event: Event, now:
 
 def _new_world(log_state: LogState, local: LocalObservations, event: WorldChanged, now: float) -> LocalObservations:
     if event.mode == "restart":
-        return dataclasses.replace(tracing.reset(local, event), world_at=now)
+        return frozen.replace(tracing.reset(local, event), world_at=now)
     if log_state.world is not event:
         return local
     streams = dict(local.streams)
@@ -163,9 +163,9 @@ def _new_world(log_state: LogState, local: LocalObservations, event: WorldChange
         if member.worker not in streams or (heartbeat and heartbeat.incarnation != member.incarnation):
             streams[member.worker] = NEW_MEMBER.restart_timeout(now)
     names = {m.worker for m in event.members} | {w.worker for w in log_state.waiting}
-    return dataclasses.replace(
+    return frozen.replace(
         tracing.reset(local, event),
-        streams={k: w for k, w in streams.items() if k.startswith("@") or k in names},
+        streams={k: w for k, w in streams.items() if k in names or k.startswith("@")},
         heartbeats={k: p for k, p in local.heartbeats.items() if k in names},
         working={k: w for k, w in local.working.items() if k in names},
         checks={k: c for k, c in local.checks.items() if k in names},
@@ -197,7 +197,7 @@ def record_disconnect(
         elif node is not None and (name == f"agent/{node.node}" or (node.client_id and node.client_id == client_id)):
             gone[node_key(node.node)] = now
             to_check.append(worker.key)
-    return dataclasses.replace(local, disconnected=gone), tuple(to_check)
+    return frozen.replace(local, disconnected=gone), tuple(to_check)
 
 
 def phi_of(local: LocalObservations, key: str, now: float) -> float:

@@ -73,7 +73,7 @@ Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlann
 # ----------------------------------------------------------------------------------------------------- the event log
 
 
-def apply(log_state: LogState, event: Event) -> LogState:
+def apply(log_state: LogState, event: Event, seq: int) -> LogState:
     """Update the restart-mode state of a job with one event. Return the same object if the event has no effect."""
     if not log_state.open or log_state.mode == "ring":
         return log_state
@@ -83,7 +83,7 @@ def apply(log_state: LogState, event: Event) -> LogState:
     if isinstance(event, WorkerFailed) and event.rank >= 0:
         attempts = _record_failure(log_state.attempts, event)
     else:
-        attempts = _apply_to_attempts(log_state, event)
+        attempts = _apply_to_attempts(log_state, event, seq)
     if isinstance(event, HistoryChanged) and event.run == log_state.run:
         attempts = rollbacks.cancel_replay(attempts)
     attempts = health.apply(attempts, event, log_state.run)
@@ -113,12 +113,13 @@ def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState
     return dataclasses.replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
 
 
-def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
+def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
     attempts = log_state.attempts
     match event:
         case NodeReady(run=log_state.run):
             attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
             attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
+            attempts = dataclasses.replace(attempts, ready_seqs=put(attempts.ready_seqs, event.node, seq))
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
         case AgentJoined(run=log_state.run, again=False):
             attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
@@ -127,8 +128,7 @@ def _apply_to_attempts(log_state: LogState, event: Event) -> Attempts:
             return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
-            begin = _inherited if event.generation < log_state.generation_base else _started
-            return begin(attempts, event, log_state.clock) if event.status == "running" else _stopping(attempts, event)
+            return _begin(log_state, attempts, event) if event.status == "running" else _stopping(attempts, event)
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
             attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
         case WorkerLeaving() | WorkerExited():
@@ -157,6 +157,13 @@ def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
         attempt = dataclasses.replace(attempt, lost=put(attempt.lost, node, reason))
     ready = {name: report for name, report in attempts.ready.items() if name != node}
     return dataclasses.replace(attempts, latest=attempt, ready=ready)
+
+
+def _begin(log_state: LogState, attempts: Attempts, world: WorldChanged) -> Attempts:
+    record = _inherited if world.generation < log_state.generation_base else _started
+    attempts = record(attempts, world, log_state.clock)
+    unused = tuple(attempts.ready_seqs[node] for node in attempts.ready)
+    return dataclasses.replace(attempts, spare_announcements=unused)
 
 
 def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
@@ -572,7 +579,7 @@ def _world(
         removed=tuple(member.worker for member in suspects),
         awaiting=awaiting,
         restarts=log_state.restarts,
-        has_spares=not {member.node for member in members}.issuperset(log_state.attempts.ready),
+        spare_announcements=log_state.attempts.spare_announcements if members else (),
         worked_seconds=log_state.attempts.worked_seconds,
         restarts_without_progress=log_state.attempts.restarts_without_progress,
         numerical_checks=log_state.attempts.rollbacks.checks,

@@ -43,6 +43,7 @@ from reknit.events import (
 )
 from reknit.events.heartbeats import INTERVAL
 from reknit.run import lifecycle
+from reknit.runtime import frozen
 
 from .failure_series import FailureSeries
 from .phi_accrual import Window
@@ -199,6 +200,8 @@ class Attempts:
     """The state of a run in restart mode: the latest launch of its ranks, the ready nodes and the latest failure."""
 
     ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)  # By node, in order of arrival.
+    ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Of each node's latest `node.ready`.
+    spare_announcements: tuple[int, ...] = ()  # Those of `ready_seqs` that the latest attempt did not use.
     latest: Attempt | None = None
     last_signature: str = ""  # Signature of the latest failure; empty if the job has made progress since.
     last_steps: StepRange | None = None  # The steps reached at the latest failure for which they are known.
@@ -542,7 +545,7 @@ class LogState:
     def waiting(self) -> tuple[Worker, ...]:
         """The workers that have registered but have not been admitted to the job yet, in arrival order."""
         inside = self.member_keys
-        out = [w for w in self.workers.values() if w.key not in self.endings and w.key not in inside]
+        out = [w for w in self.workers.values() if w.key not in inside and w.key not in self.endings]
         return tuple(sorted(out, key=lambda w: (w.seq, w.worker)))
 
 
@@ -556,7 +559,7 @@ class PendingProbe:
     urgent: bool
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
 class LocalObservations:
     """Observations of this service instance that are not in the event log. Times are local monotonic seconds."""
 
@@ -656,7 +659,7 @@ def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
 
 def end_incarnation(log_state: LogState, process: WorkerIncarnation, ending: Termination) -> LogState:
     """Return a copy of the membership state in which a worker process is marked as dead, finished, left or evicted."""
-    return dataclasses.replace(log_state, endings=put(log_state.endings, process, ending))
+    return frozen.replace(log_state, endings=put(log_state.endings, process, ending))
 
 
 def live_worker(log_state: LogState, worker: str, incarnation: int) -> Worker | None:
@@ -669,8 +672,8 @@ def live_worker(log_state: LogState, worker: str, incarnation: int) -> Worker | 
 
 def update_worker(log_state: LogState, worker: Worker, **changes: Any) -> LogState:
     """Return a copy of the membership state with the given fields of one worker replaced."""
-    changed = dataclasses.replace(worker, **changes)
-    return dataclasses.replace(log_state, workers=put(log_state.workers, worker.worker, changed))
+    changed = frozen.replace(worker, **changes)
+    return frozen.replace(log_state, workers=put(log_state.workers, worker.worker, changed))
 
 
 def mark_node_found(log_state: LogState, name: str) -> LogState:
@@ -678,9 +681,7 @@ def mark_node_found(log_state: LogState, name: str) -> LogState:
     node = log_state.nodes.get(name)
     if node is None or not node.lost:
         return log_state
-    return dataclasses.replace(
-        log_state, nodes=put(log_state.nodes, name, dataclasses.replace(node, left=False, lost=False))
-    )
+    return frozen.replace(log_state, nodes=put(log_state.nodes, name, frozen.replace(node, left=False, lost=False)))
 
 
 def links_with_this_break(log_state: LogState) -> dict[tuple[str, str], int]:

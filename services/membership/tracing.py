@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 from reknit.events import (
     AgentLeft,
     Event,
@@ -18,6 +16,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.runtime import frozen
 from reknit.service_runner.reducer_types import TraceStart
 
 from .state import LocalObservations, LogState
@@ -33,9 +32,9 @@ def record_trace_cause(
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
         if not trace or local.join_traces.get(event.worker) == trace:
             return local
-        return dataclasses.replace(local, join_traces={**local.join_traces, event.worker: trace})
+        return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
     if wall and _may_cause_change(log_state, event):
-        return dataclasses.replace(local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall))
+        return frozen.replace(local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall))
     return local
 
 
@@ -65,7 +64,7 @@ def trace_for_change(
 def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
     """Reset the tracing state after a membership change, so that the next change gets its own trace."""
     inside = {m.worker for m in world.members} if world.status == "running" else set()
-    return dataclasses.replace(
+    return frozen.replace(
         local,
         since=0.0,
         join_traces={worker: trace for worker, trace in local.join_traces.items() if worker not in inside},

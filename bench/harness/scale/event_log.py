@@ -3,6 +3,8 @@
 The processes and the broker are real, and the job's history is synthetic. A start costs the CPU time of the process
 and of the broker until the process is ready. In ring mode, the month is extrapolated: the event log is complete, but
 the sample ledger has only 12,000 of its 2.6 million records. A process that read them all would still miss its target.
+
+The monitor replays the whole log after it is ready. That cost grows with the job's age, and has its own rows.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from reknit.runtime.errors import ControlPlaneUnreachable
 
 E = TypeVar("E", bound=ev.Event)
 NODES = 8
+_HISTORY = "the monitor's history"
+_HISTORY_TARGET = {"restart": 60.0, "ring": float(HOUR)}  # CPU seconds.
 _TIMEOUT = 90.0
 _POLL_INTERVAL = 0.02
 _SCRIPT = """
@@ -47,6 +51,9 @@ def measure(nodes: int = NODES) -> list[Cost]:
     for mode in ("restart", "ring"):
         hour = _measure_starts(mode, nodes, HOUR)
         month = _measure_starts(mode, nodes, MONTH)
+        history = hour.pop(_HISTORY) * MONTH / HOUR if mode == "ring" else month.pop(_HISTORY)
+        cost = f"Background replay of a month by the monitor ({mode} mode, {nodes * RANKS_PER_NODE} ranks), CPU seconds"
+        costs.append(Cost(cost, history, _HISTORY_TARGET[mode], extrapolated=mode == "ring"))
         for name, seconds in month.items():
             subject = f"{name} ({mode} mode, {nodes * RANKS_PER_NODE} ranks)"
             print(f"{subject}: {hour[name]:.2f} s after an hour, {seconds:.2f} s after a month", file=sys.stderr)
@@ -66,6 +73,17 @@ def _measure_starts(mode: ev.Mode, nodes: int, seconds: int) -> dict[str, float]
             raise
         finally:
             broker.stop()
+
+
+async def _wait_for_service(bus: Bus, name: str, **expected: bool) -> None:
+    reply: dict[str, object] = {}
+    async with asyncio.timeout(_TIMEOUT):
+        while any(reply.get(key) != value for key, value in expected.items()):
+            await asyncio.sleep(_POLL_INTERVAL)
+            with contextlib.suppress(ControlPlaneUnreachable):  # The previous instance may have had the request.
+                reply |= json.loads(await bus.ask(name, "ping") or b"{}")
+    if reply["errors"]:
+        raise RuntimeError(f"the {name} service failed to process {reply['errors']} events")
 
 
 class _Starts:
@@ -93,6 +111,8 @@ class _Starts:
             starts = await self._join(bus, spec, run.nodes)
         async with contextlib.AsyncExitStack() as connections:
             bus = await self._connect(connections)
+            if seconds == (HOUR if mode == "ring" else MONTH):  # The ledger of a month is incomplete.
+                starts[_HISTORY] = await self._load_history(bus)
             for name in reversed(SERVICES):  # The membership service is last, because it removes the absent nodes.
                 starts[f"the {name} service"] = min([await self._start_service(bus, name) for _ in range(2)])
         return starts
@@ -105,16 +125,18 @@ class _Starts:
     async def _start_service(self, bus: Bus, name: str) -> float:
         before = self._cpu_seconds()
         pid = self._start(f"reknit.services.{name}", env={ENDPOINT: to_env(bus.endpoint)})
-        reply = {"ready": False}
-        async with asyncio.timeout(_TIMEOUT):
-            while not reply["ready"]:
-                await asyncio.sleep(_POLL_INTERVAL)
-                with contextlib.suppress(ControlPlaneUnreachable):  # The previous instance may have had the request.
-                    reply |= json.loads(await bus.ask(name, "ping") or b"{}")
+        await _wait_for_service(bus, name, ready=True)
         seconds = self._cpu_seconds(pid) - before
         self._processes.kill()
-        if reply["errors"]:
-            raise RuntimeError(f"the {name} service failed to process {reply['errors']} events")
+        return seconds
+
+    async def _load_history(self, bus: Bus) -> float:
+        pid = self._start("reknit.services.monitor", env={ENDPOINT: to_env(bus.endpoint)})
+        await _wait_for_service(bus, "monitor", ready=True)
+        before = self._cpu_seconds(pid)
+        await _wait_for_service(bus, "monitor", loading_history=False)
+        seconds = self._cpu_seconds(pid) - before
+        self._processes.kill()
         return seconds
 
     async def _join(self, bus: Bus, spec: ev.JobSubmitted, nodes: list[str]) -> dict[str, float]:

@@ -119,8 +119,14 @@ class Backlog:
         for job in (*ring_jobs, *cuts):
             cut = cuts.get(job) or Cut(last_settled=1, first_needed=1)
             events = await self._fetch(_for_job(narrow(filters, ATTEMPT_KINDS), job), cut.last_settled)
+            for subject in _for_job(narrow(filters, ["node.ready"]), job):
+                events += await self._fetch_spare_announcements(subject, cut)
             found += [event for event in events if cut.keeps(event.subject.split(".", 2)[2], event.seq)]
         return found
+
+    async def _fetch_spare_announcements(self, subject: str, cut: Cut) -> list[StoredMessage]:
+        found = [await self._event_log.next(subject, seq, self._deadline) for seq in cut.spare_announcements]
+        return [event for event in found if event is not None and event.seq < cut.last_settled]
 
     async def _find_cut(self, world_filters: Sequence[str]) -> Cut | None:
         """Search a growing part at the end of the event log for the last settled attempt of a job."""

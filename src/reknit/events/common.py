@@ -84,7 +84,7 @@ Layout = tuple[tuple[str, int], ...]
 """The nodes of an attempt in restart mode, in rank order, each with its number of ranks."""
 
 
-class Member(Part, frozen=True):
+class Member(Part, frozen=True, gc=False):
     """A worker that takes part in a job. Its index in `WorldChanged.members` is its position in the all-reduce ring."""
 
     worker: str  # Worker ID, such as `node-0`.

@@ -20,6 +20,7 @@ ATTEMPT_KINDS = (
     "world.changed",
 )
 """The events that concern only one attempt."""
+_IDLE_PROCESS_KINDS = ("node.ready", "worker.exited", "worker.started")
 SETTLED_AFTER = 7200.0  # Seconds of training after which no quarantine or backoff from an earlier failure remains.
 
 
@@ -29,10 +30,12 @@ class Cut:
 
     last_settled: int
     first_needed: int
+    spare_announcements: tuple[int, ...] = ()  # The `node.ready` events that were still valid at `last_settled`.
 
     def keeps(self, kind: str, seq: int) -> bool:
         """Return whether an event of `ATTEMPT_KINDS` is needed. Nodes announce their processes before an attempt."""
-        return seq >= (self.last_settled if kind == "node.ready" else self.first_needed)
+        first = self.last_settled if kind in _IDLE_PROCESS_KINDS else self.first_needed
+        return seq >= first or seq in self.spare_announcements
 
 
 def find_cut(log: Iterable[Logged]) -> Cut | None:
@@ -40,11 +43,10 @@ def find_cut(log: Iterable[Logged]) -> Cut | None:
     worlds = ((one.seq, one.event) for one in log if isinstance(one.event, WorldChanged))
     starts = [(seq, world) for seq, world in worlds if world.status == "running"]
     for index in reversed(range(1, len(starts) - 1)):
-        (previous_seq, previous), (seq, world), (_, following) = starts[index - 1 : index + 2]
+        (previous_seq, _), (seq, world), (_, following) = starts[index - 1 : index + 2]
         _, latest = starts[-1]
         is_old = latest.worked_seconds - world.worked_seconds >= SETTLED_AFTER
         continues_failures = following.restarts_without_progress > 1
-        has_spares = previous.has_spares or world.has_spares  # Their announcements may be of any age.
-        if world.run != latest.run or (is_old and not continues_failures and not has_spares):
-            return Cut(previous_seq, seq)
+        if world.run != latest.run or (is_old and not continues_failures):
+            return Cut(previous_seq, seq, world.spare_announcements)
     return None

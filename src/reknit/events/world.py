@@ -53,7 +53,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     """Restart mode: the name and the address of each node that runs no ranks, but may hold parts of a snapshot."""
     worked_seconds: float = 0.0  # Restart mode: the time for which the run's earlier attempts were training.
     restarts_without_progress: int = 0  # Restart mode: the number of failures since the run last made progress.
-    has_spares: bool = False  # Restart mode: whether any node that is not a member has idle processes.
+    spare_announcements: tuple[int, ...] = ()
+    """Restart mode: the sequence numbers of the `node.ready` events that the previous attempt did not use."""
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):

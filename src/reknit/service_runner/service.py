@@ -116,8 +116,8 @@ class Service(Generic[S]):
 async def run_service(service: Service[S]) -> None:
     """Connect to the broker in `REKNIT_ENDPOINT`, and run a service until SIGTERM or SIGINT.
 
-    The service replies to `ping` requests with a JSON object that has the keys service, pid, ready, seq, jobs and
-    errors.
+    The service replies to `ping` requests with a JSON object that has the keys service, pid, ready, loading_history,
+    seq, jobs and errors.
     """
     name = service.name
     log.setup(name)
@@ -463,6 +463,7 @@ class Runner(Generic[S]):
                 "service": self._service.name,
                 "pid": os.getpid(),
                 "ready": self._live,
+                "loading_history": self._history_task is not None and not self._history_task.done(),
                 "seq": self._seq,
                 "jobs": sorted(self._jobs),
                 "errors": sum(self._errors.values()),

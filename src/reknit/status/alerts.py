@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any, Literal
 
 from reknit.events import Alert, AlertSilenced
+from reknit.runtime import frozen
 from reknit.runtime.formatting import format_names
 
 from .status import Key, Status
@@ -388,12 +389,12 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
     if event.state == "raised":
         alerts[key], raised_at[key] = event, wall
     numbers = {**status.numbers, key: event.number}
-    return dataclasses.replace(status, alerts=alerts, raised_at=raised_at, numbers=numbers)
+    return frozen.replace(status, alerts=alerts, raised_at=raised_at, numbers=numbers)
 
 
 def with_silence(status: Status, event: AlertSilenced) -> Status:
     """Return the job status after a user has silenced an alert or ended its silence."""
-    return dataclasses.replace(status, silences={**status.silences, (event.alert, event.subject): event})
+    return frozen.replace(status, silences={**status.silences, (event.alert, event.subject): event})
 
 
 def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None:

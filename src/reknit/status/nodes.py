@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 
 from reknit.events import AgentJoined, AgentLeft, Event, NodeQuarantined, NodeReady, NodeUnhealthy, WorkerExited
 from reknit.run import lifecycle
+from reknit.runtime import frozen
 
 from .status import GONE, SILENT, Node, Status, Worker, finite_or_none
 
@@ -19,8 +19,8 @@ def with_node(
     match event:
         case AgentJoined():
             if status.interrupted:  # The job resumes after all nodes had left, so earlier losses no longer apply.
-                status = dataclasses.replace(status, lost={}, partitioned=frozenset())
-            known = dataclasses.replace(
+                status = frozen.replace(status, lost={}, partitioned=frozenset())
+            known = frozen.replace(
                 known,
                 host=event.host,
                 labels=event.labels,
@@ -45,12 +45,12 @@ def with_node(
             )
             if lifecycle.is_stale_leave(event, known.arrival, has_live_process=lives):
                 return status
-            known = dataclasses.replace(
+            known = frozen.replace(
                 known, up=False, left=event.reason, left_at=wall, lost=event.lost, heartbeat=None, last_heartbeat=None
             )
             status = _without_workers(status, event.node, f"its node left: {event.reason}")
         case NodeQuarantined():
-            known = dataclasses.replace(known, held={**known.held, event.cause: event})
+            known = frozen.replace(known, held={**known.held, event.cause: event})
     return _put(status, known)
 
 
@@ -61,11 +61,11 @@ def with_dead_agent(status: Status, address: str, wall: float) -> Status:
         return status
     reason = "its agent has died"
     lost = {
-        name: dataclasses.replace(worker, state="lost", note=reason, current=False)
+        name: frozen.replace(worker, state="lost", note=reason, current=False)
         for name, worker in status.workers.items()
         if worker.node == node.node and worker.state not in GONE
     }
-    status = dataclasses.replace(status, workers={**status.workers, **lost})
+    status = frozen.replace(status, workers={**status.workers, **lost})
     return with_node(status, AgentLeft(node=node.node, reason=reason, lost=True), wall)
 
 
@@ -74,7 +74,7 @@ def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:
     node, unhealthy = status.nodes.get(event.node), event if isinstance(event, NodeUnhealthy) else None
     if node is None or node.unhealthy is unhealthy:
         return status
-    return _put(status, dataclasses.replace(node, unhealthy=unhealthy))
+    return _put(status, frozen.replace(node, unhealthy=unhealthy))
 
 
 def _has_joined(status: Status, worker: Worker) -> bool:
@@ -87,19 +87,19 @@ def mark_node_found(status: Status, name: str) -> Status:
     node = status.nodes.get(name)
     if node is None or not node.lost:
         return status
-    return _put(status, dataclasses.replace(node, up=True, lost=False, left="", left_at=0.0))
+    return _put(status, frozen.replace(node, up=True, lost=False, left="", left_at=0.0))
 
 
 def _without_workers(status: Status, node: str, reason: str) -> Status:
     """Mark a node's workers as dead in the job status, except those that a membership change has yet to remove."""
     members = {m.worker for m in status.world.members} if status.world else set()
     workers = {
-        name: dataclasses.replace(w, state="dead", note=reason, current=False, heartbeat=None)
+        name: frozen.replace(w, state="dead", note=reason, current=False, heartbeat=None)
         if w.node == node and name not in members and w.state not in GONE
         else w
         for name, w in status.workers.items()
     }
-    return dataclasses.replace(status, workers=workers)
+    return frozen.replace(status, workers=workers)
 
 
 def record_last_seen(status: Status, event: Event, wall: float) -> Status:
@@ -108,7 +108,7 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     from_other_process = isinstance(event, NodeQuarantined) or (isinstance(event, AgentLeft) and event.arrival > 0)
     if node is None or from_other_process:
         return status
-    return _put(status, dataclasses.replace(node, seen=max(node.seen, wall)))
+    return _put(status, frozen.replace(node, seen=max(node.seen, wall)))
 
 
 def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
@@ -117,11 +117,11 @@ def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
     clean_exit = worker.state in ("finished", "leaving") or (event.code == 0 and worker.state == "starting")
     if node is None or event.expected or worker.exit is not None or clean_exit:
         return status
-    return _put(status, dataclasses.replace(node, restarts=node.restarts + 1))
+    return _put(status, frozen.replace(node, restarts=node.restarts + 1))
 
 
 def _put(status: Status, node: Node) -> Status:
-    return dataclasses.replace(status, nodes={**status.nodes, node.node: node})
+    return frozen.replace(status, nodes={**status.nodes, node.node: node})
 
 
 def nodes(

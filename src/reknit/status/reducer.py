@@ -6,7 +6,6 @@ and alerts are in `reknit.status.nodes` and `reknit.status.alerts`.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -62,6 +61,7 @@ from reknit.events import (
 )
 from reknit.leases import state
 from reknit.run import history, lifecycle, sizes
+from reknit.runtime import frozen
 
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
@@ -110,32 +110,32 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
     status = _with_history(status, event, now)
     status = _with_size_limits(status, event)
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
-        status = dataclasses.replace(status, numerical_faults=faults)
-    return status if status.leases is leases else dataclasses.replace(status, leases=leases)
+        status = frozen.replace(status, numerical_faults=faults)
+    return status if status.leases is leases else frozen.replace(status, leases=leases)
 
 
 def _with_size_limits(status: Status, event: Event) -> Status:
     limits = sizes.limits_after(status.size_limits, event, status.run)
     if isinstance(event, WorldChanged) and event is status.world and event.mode == "restart":
         limits = msgspec.structs.replace(limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at)
-        return dataclasses.replace(status, size_limits=limits, size_limit_reason=None)
+        return frozen.replace(status, size_limits=limits, size_limit_reason=None)
     if isinstance(event, SizeLimited) and (event.run, event.generation) == (status.run, limits.generation):
-        return dataclasses.replace(status, size_limit_reason=event.reason)
-    return status if limits is status.size_limits else dataclasses.replace(status, size_limits=limits)
+        return frozen.replace(status, size_limit_reason=event.reason)
+    return status if limits is status.size_limits else frozen.replace(status, size_limits=limits)
 
 
 def _with_history(status: Status, event: Event, now: float) -> Status:
     if (changed := history.with_event(status.history, status.run, event)) is status.history:
         return status
     if isinstance(event, HistoryChanged) and event.target is not None:
-        status = dataclasses.replace(status, saving=_saving(CheckpointStatus(), event.target, now))
-    return dataclasses.replace(status, history=changed)
+        status = frozen.replace(status, saving=_saving(CheckpointStatus(), event.target, now))
+    return frozen.replace(status, history=changed)
 
 
 def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     status: Status, event: Event, now: float, wall: float, seq: int
 ) -> Status:
-    change, over = dataclasses.replace, status.finished is not None
+    change, over = frozen.replace, status.finished is not None
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
@@ -209,20 +209,20 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
     for heartbeat, now in _with_ranks(heartbeats):
         if isinstance(heartbeat, NodeHeartbeat):
             node = nodes.get(heartbeat.node) or Node(heartbeat.node)
-            nodes[heartbeat.node] = dataclasses.replace(node, heartbeat=heartbeat, last_heartbeat=now)
+            nodes[heartbeat.node] = frozen.replace(node, heartbeat=heartbeat, last_heartbeat=now)
             continue
         if isinstance(heartbeat, ServerHeartbeat):
             server = servers.get(heartbeat.server)
             if server is not None and server.address == heartbeat.address:
-                servers[heartbeat.server] = dataclasses.replace(server, heartbeat=heartbeat, last_heartbeat=now)
+                servers[heartbeat.server] = frozen.replace(server, heartbeat=heartbeat, last_heartbeat=now)
             continue
         worker = workers.get(heartbeat.worker)
         if worker is None or worker.incarnation != heartbeat.incarnation:
             continue
-        workers[heartbeat.worker] = dataclasses.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
+        workers[heartbeat.worker] = frozen.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
         if (heartbeat.generation, heartbeat.committed) > status.ahead:
             status = _apply_progress(status, heartbeat, now)
-    return progress.with_heartbeats(dataclasses.replace(status, nodes=nodes, workers=workers, servers=servers))
+    return progress.with_heartbeats(frozen.replace(status, nodes=nodes, workers=workers, servers=servers))
 
 
 def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:
@@ -236,11 +236,11 @@ def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tu
 def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
     """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
     moved = now if heartbeat.committed > 0 else status.moved
-    status = dataclasses.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
+    status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
     if heartbeat.loss_finite and heartbeat.loss is not None and finite_or_none(heartbeat.loss) is not None:
-        return dataclasses.replace(status, not_finite=-1, finite_at=heartbeat.committed)
+        return frozen.replace(status, not_finite=-1, finite_at=heartbeat.committed)
     if not heartbeat.loss_finite and status.not_finite < 0:
-        return dataclasses.replace(status, not_finite=max(heartbeat.committed - 1, 0))
+        return frozen.replace(status, not_finite=max(heartbeat.committed - 1, 0))
     return status
 
 
@@ -269,12 +269,12 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
 
 def _resume_checked(status: Status, event: ResumeChecked) -> Status:
     if event.verdict == "differs" and status.resume_mismatch is None:
-        status = dataclasses.replace(status, resume_mismatch=event)
+        status = frozen.replace(status, resume_mismatch=event)
     if event.test:
         # The loops can find a difference after the repeated steps, which replaces the verdict of that test.
         others = (test for test in status.resume_tests if test.step != event.step)
-        return dataclasses.replace(status, resume_tests=(*others, event))
-    return status if event.verdict in {"verified", "differs"} else dataclasses.replace(status, unverified_resume=event)
+        return frozen.replace(status, resume_tests=(*others, event))
+    return status if event.verdict in {"verified", "differs"} else frozen.replace(status, unverified_resume=event)
 
 
 def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:
@@ -283,10 +283,10 @@ def _apply_server_event(status: Status, event: ReductionServerJoined | Reduction
     if isinstance(event, ReductionServerJoined):
         server = Server(event.server, event.address, event.pid, since=now)
     elif known is not None and known.address == event.address:
-        server = dataclasses.replace(known, left=True)
+        server = frozen.replace(known, left=True)
     else:
         return status
-    return dataclasses.replace(status, servers={**status.servers, event.server: server})
+    return frozen.replace(status, servers={**status.servers, event.server: server})
 
 
 def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
@@ -295,10 +295,10 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
     workers = status.workers
     if worker is not None and role is not None and worker.state == "syncing":
-        workers = {**workers, event.worker: dataclasses.replace(worker, state=role, current=True)}
+        workers = {**workers, event.worker: frozen.replace(worker, state=role, current=True)}
     losses = tuple(point for point in status.losses if point[0] < event.step)
-    saving = dataclasses.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
-    return dataclasses.replace(
+    saving = frozen.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
+    return frozen.replace(
         status,
         committed=event.step,
         committed_in=event.generation,
@@ -315,7 +315,7 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
     count = event.last + 1
     if event.generation < status.committed_in or count <= status.committed:
         return status
-    status = dataclasses.replace(
+    status = frozen.replace(
         status,
         committed=count,
         committed_in=event.generation,
@@ -326,12 +326,12 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
         return status
     if finite_or_none(event.loss) is None:
         if count < status.finite_at and status.not_finite < 0:
-            return dataclasses.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
+            return frozen.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
         first = event.last if status.not_finite < 0 else status.not_finite
-        return dataclasses.replace(status, loss=event.loss, not_finite=first)
+        return frozen.replace(status, loss=event.loss, not_finite=first)
     losses = (*status.losses, (event.last, event.loss))
     losses = losses[::2] if len(losses) > MAX_LOSS_POINTS else losses
-    return dataclasses.replace(status, loss=event.loss, losses=losses, not_finite=-1)
+    return frozen.replace(status, loss=event.loss, losses=losses, not_finite=-1)
 
 
 def _saving(
@@ -339,13 +339,13 @@ def _saving(
 ) -> CheckpointStatus:
     match event:
         case CheckpointRequested():
-            return dataclasses.replace(saving, requested=event.at_step > saving.step)
+            return frozen.replace(saving, requested=event.at_step > saving.step)
         case CheckpointCommitted():
             return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
             return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
         case CheckpointFailed():
-            return dataclasses.replace(
+            return frozen.replace(
                 saving, requested=False, failed=event.reason, failed_id=event.checkpoint, failures=saving.failures + 1
             )
 
@@ -361,7 +361,7 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     if known is None or incarnation > known.incarnation:
         known = Worker(name, incarnation, since=now)
     if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
-        status = dataclasses.replace(status, terms=event.terms)
+        status = frozen.replace(status, terms=event.terms)
     if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
         return status  # The worker registered again after reconnecting to the broker.
     worker = _update_worker(known, event)
@@ -372,14 +372,14 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and status.world is not None:
         members = status.world.members
         role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), worker.state)
-        worker = dataclasses.replace(worker, state=role)
+        worker = frozen.replace(worker, state=role)
     if isinstance(event, WorkerRegistered) and status.has_state_source:
-        worker = dataclasses.replace(worker, state="syncing")
-    return dataclasses.replace(status, workers={**status.workers, name: worker})
+        worker = frozen.replace(worker, state="syncing")
+    return frozen.replace(status, workers={**status.workers, name: worker})
 
 
 def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR0911 - One case per event type.
-    change = dataclasses.replace
+    change = frozen.replace
     match event:
         case WorkerStarted():
             return change(worker, node=event.node, pid=event.pid)
@@ -423,7 +423,7 @@ def _apply_membership_change(status: Status, world: WorldChanged, now: float, wa
         elif worker is not None and worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
             state = "dead" if worker.exit else "lost"
-            workers[name] = dataclasses.replace(worker, state=state, note=world.reason, current=False)
+            workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
     _update_members(workers, world, now)
     resumes = world.status == "running" and (status.world is None or status.world.status != "running")
     filled = 0 < status.wanted <= len(members)
@@ -438,7 +438,7 @@ def _apply_membership_change(status: Status, world: WorldChanged, now: float, wa
         wall,
         planned=world.planned,
     )
-    status = dataclasses.replace(
+    status = frozen.replace(
         status,
         world=world,
         changed=now,
@@ -466,7 +466,7 @@ def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float)
         note = "" if state in (m.role, "syncing") else w.note
         workers[m.worker] = w
         if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):  # A copy is slow.
-            workers[m.worker] = dataclasses.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
+            workers[m.worker] = frozen.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
 
 
 def _member(worker: Worker | None, member: Member, now: float) -> Worker:
@@ -480,10 +480,10 @@ def _update_joining_workers(status: Status) -> Status:
     members = {m.worker for m in status.world.members} if status.world else set()
     before, after = ("ready", "syncing") if status.has_state_source else ("syncing", "ready")
     workers = {
-        name: dataclasses.replace(w, state=after) if name not in members and w.state == before and not w.current else w
+        name: frozen.replace(w, state=after) if name not in members and w.state == before and not w.current else w
         for name, w in status.workers.items()
     }
-    return dataclasses.replace(status, workers=workers)
+    return frozen.replace(status, workers=workers)
 
 
 def _apply_restart_mode_event(status: Status, event: NodeReady | WorldChanged, now: float, wall: float) -> Status:
@@ -492,9 +492,20 @@ def _apply_restart_mode_event(status: Status, event: NodeReady | WorldChanged, n
         case NodeReady():
             running = status.world is not None and status.world.status == "running"
             idle = {(member.worker, member.incarnation): "" for member in event.members}
+            status = _with_processes(status, event.members, now)
             return _with_state(with_health(status, event), idle, "spare" if running else "ready")
         case WorldChanged():
             return _apply_restart_membership_change(status, event, now, wall)
+
+
+def _with_processes(status: Status, members: Iterable[Member], now: float) -> Status:
+    """Add the processes whose `worker.started` events an abridged replay has omitted."""
+    for member in members:
+        known = status.workers.get(member.worker)
+        if known is None or known.incarnation < member.incarnation:
+            started = WorkerStarted(member.worker, member.incarnation, member.node, member.pid)
+            status = _apply_worker_event(status, started, now)
+    return status
 
 
 def _apply_restart_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
@@ -511,7 +522,7 @@ def _apply_restart_membership_change(status: Status, world: WorldChanged, now: f
     line = MembershipRecord(
         world.generation, world.status, names, world.reason, world.added, world.removed, wall, planned=world.planned
     )
-    return dataclasses.replace(
+    return frozen.replace(
         status,
         world=world,
         worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
@@ -532,5 +543,5 @@ def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *
         if worker is None or worker.incarnation != incarnation:
             continue
         if worker.state not in GONE or (revive and worker.exit is None):
-            workers[name] = dataclasses.replace(worker, state=state, note=note)
-    return dataclasses.replace(status, workers=workers)
+            workers[name] = frozen.replace(worker, state=state, note=note)
+    return frozen.replace(status, workers=workers)

@@ -164,7 +164,7 @@ class CheckpointStatus:
         return f"{problem}; the last good checkpoint is at step {step}: {path}"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
 class Status:
     """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts."""
 

@@ -94,6 +94,20 @@ async def test_abridged_read_has_the_recent_events_and_the_latest_of_an_idle_job
         assert events_of(received) == [SUBMITTED, *TRAINING[-4:], record(8), checkpoint(8)]
 
 
+async def test_abridged_read_has_the_announcement_of_an_old_spare(broker: Broker) -> None:
+    submitted = ev.JobSubmitted("r", "train.py", mode="restart")
+    spare = ev.NodeReady("spare", "r", ())
+    worlds = [
+        ev.WorldChanged(day, "r", "running", mode="restart", worked_seconds=86_400.0 * day, spare_announcements=(3,))
+        for day in range(1, 5)
+    ]
+    async with joined(broker.endpoint) as bus:
+        await publish(bus, "j", submitted, ev.NodeReady("member", "r", ()), spare, *worlds)
+        received: list[Received] = []
+        await bus.read(received.append, abridged=True)
+        assert events_of(received) == [submitted, spare, *worlds[-2:]]
+
+
 async def test_service_loads_the_whole_history_while_events_arrive(broker: Broker) -> None:
     later = [record(step) for step in range(8, 60)]
     async with joined(broker.endpoint) as bus:

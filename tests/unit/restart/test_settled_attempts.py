@@ -7,11 +7,13 @@ import random
 
 import pytest
 
-from reknit.events import Event, JobRestartRequested, kind_of
+from reknit.events import AgentLeft, Event, JobRestartRequested, NodeUnhealthy, WorkerExited, WorkerStarted, kind_of
 from reknit.events.settled_attempts import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
 from reknit.service_runner.reducer_types import Decision, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
+from reknit.status.reducer import apply_event
+from reknit.status.status import Status
 from support.restart_cluster import Cluster
 
 
@@ -35,6 +37,17 @@ class Job(Cluster):
     def kill(self, rank: int = 0) -> None:
         self.fail(rank, -9, None)
 
+    def restart(self) -> None:
+        self.desk.publish(JobRestartRequested("r", "new code"))
+        self.stop_others()
+        self.ready("ab")
+
+    def abridged(self) -> list[ReducerInput]:
+        cut = find_cut(self.log)
+        assert cut is not None
+        kinds = ((kind_of(item.event), item) for item in self.log)
+        return [item for kind, item in kinds if kind not in ATTEMPT_KINDS or cut.keeps(kind, item.seq)]
+
 
 def recovered(log: list[ReducerInput]) -> tuple[object, ...]:
     state = MembershipState("j", "membership")
@@ -53,25 +66,38 @@ def test_abridged_replay_recovers_the_state_of_a_full_one(seed: int) -> None:
     for _ in range(10):
         job.train(choices.choice((0, 60, SETTLED_AFTER, SETTLED_AFTER)))
         if choices.random() < 0.2:
-            job.desk.publish(JobRestartRequested("r", "new code"))
-            job.stop_others()
-            job.ready("ab")
+            job.restart()
         else:
             choices.choice((job.kill, job.fail))(choices.randrange(4))
         if (cut := find_cut(job.log)) is not None:
-            kinds = ((kind_of(item.event), item) for item in job.log)
-            abridged = [item for kind, item in kinds if kind not in ATTEMPT_KINDS or cut.keeps(kind, item.seq)]
-            assert recovered(abridged) == recovered(job.log)
+            assert recovered(job.abridged()) == recovered(job.log)
     assert cut is not None
 
 
-def test_attempts_are_kept_while_an_older_spare_waits() -> None:
+def test_old_spare_stays_ready_although_it_was_once_lost_and_unhealthy() -> None:
     job = Job()
     job.join("c")
-    for _ in range(3):
+    job.desk.publish(AgentLeft(node="c", lost=True))
+    job.desk.publish(WorkerStarted("c-0", 1, "c", 2))
+    job.desk.publish(NodeUnhealthy("c", "r", "exited with code 1"))
+    job.ready("c")
+    for _ in range(4):
         job.train(SETTLED_AFTER)
-        job.desk.publish(JobRestartRequested("r", "new code"))
-        job.stop_others()
-        job.ready("ab")
+        job.restart()
     assert "c" not in job.layout
-    assert find_cut(job.log) is None
+    assert recovered(job.abridged()) == recovered(job.log)
+    status = Status("j")
+    for item in job.abridged():
+        status = apply_event(status, item.event, item.now)
+    assert (status.nodes["c"].up, status.nodes["c"].unhealthy, status.workers["c-1"].state) == (True, None, "spare")
+
+
+def test_spare_is_not_ready_when_its_process_has_exited_in_the_last_settled_attempt() -> None:
+    job = Job()
+    job.join("c")
+    job.desk.publish(WorkerExited("c-0", 5, "c", 2, -9))
+    for _ in range(2):
+        job.train(SETTLED_AFTER)
+        job.restart()
+    assert not recovered(job.log)[0].ready
+    assert recovered(job.abridged()) == recovered(job.log)

@@ -1,0 +1,44 @@
+"""A job resumes from its checkpoints after a shared broker has deleted its events."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import msgspec
+import pytest
+
+from reknit.config.child_process_env import Endpoint
+from reknit.events import JobExpired
+from reknit.run import expiry
+from reknit.services.membership.job_expiry import expire_jobs
+from support.buses import joined
+from support.launchers import WITH_TORCH, Sandbox
+from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
+from support.runs.step_notes import StepLog, wait_until_training_together
+
+
+async def expire(sandbox: Sandbox) -> None:
+    endpoint = msgspec.json.decode((sandbox.home / "up/endpoint.json").read_text(), type=Endpoint)
+    async with joined(endpoint) as bus:
+        await expire_jobs(bus, time.time() + expiry.PERIOD)
+        assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {JobExpired}
+
+
+@pytest.mark.slow
+def test_same_command_resumes_an_expired_job(sandbox: Sandbox) -> None:
+    sandbox.call("up")
+    command = "run", "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)
+    steps = StepLog(sandbox.directory)
+    job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
+    ranks = wait_until_training_together(steps, 2)
+    sandbox.call("stop", "--job=t")
+    job.wait()
+    asyncio.run(expire(sandbox))
+
+    job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
+    wait_for_restart(steps, ranks)
+    sandbox.open("go")
+    assert job.wait() == 0, job.shown
+    assert not repeated_steps(steps, 2)
+    assert_resumed_exactly(steps, 2)
