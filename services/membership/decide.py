@@ -266,7 +266,7 @@ def _conclude_restart_mode(state: MembershipState, now: float) -> Decision[Membe
             publications.append(Publication(proposal, id=name))
             return _request_publications(state, publications, now, proposal.error)
         case WorldChanged():
-            ident = f"world/{state.job}/{proposal.generation}/{state.proposer}"
+            ident = f"world/{proposal.run}/{proposal.generation}/{state.proposer}"
             publications.append(Publication(proposal, id=ident, expect_last=log_state.world_seq))
             return _request_publications(state, publications, now, proposal.reason)
         case None if log_state.pending_remediations and state.local.outage_at != now:
@@ -356,7 +356,7 @@ def _world_event(state: MembershipState, world: WorldChanged, *, verdict: Verdic
         trace, opens = tracing.trace_for_change(state.log_state, state.local, world, frozenset(verdict.dead))
     return Publication(
         world,
-        id=f"world/{state.job}/{world.generation}/{state.proposer}",
+        id=f"world/{world.run}/{world.generation}/{state.proposer}",
         expect_last=state.log_state.world_seq,
         trace=trace,
         opens=opens,
