@@ -113,7 +113,11 @@ class Chunk:
             target = memoryview(bytearray(min(BLOCK_BYTES, self.size - start)))
         self.read_unverified(start, target)
         if xxhash.xxh3_128_digest(target) != expected:
-            raise CheckpointError(f"{self._name} is damaged: the block at byte {start} does not match its hash")
+            first = HEADER_BYTES + start
+            last = first + target.nbytes - 1
+            raise CheckpointError(
+                f"{self._name} is damaged: the block at bytes {first} to {last} does not match its hash"
+            )
         return target
 
     def read_unverified(self, start: int, target: memoryview) -> None:

@@ -216,11 +216,11 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
     index = reader.index
     objects: dict[str, list[Entry]] = {}
     for entry in index.layout.entries:
-        objects.setdefault(entry.path.partition(" ")[0].partition(".")[0], []).append(entry)
+        objects.setdefault(_object_name(entry.path), []).append(entry)
     rows: list[dict[str, Any]] = [
         {
             "object": name,
-            "tensors": len(entries),
+            "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.
             "elements": sum(math.prod(entry.shape) for entry in entries),
             "types": sorted({entry.dtype for entry in entries}),
             "bytes": sum(entry.size for entry in entries),
@@ -233,13 +233,20 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
         return
     taken = time.strftime("%F %T", time.localtime(manifest.created))
     output.data(f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}")
-    output.data(
-        f"{manifest.step} steps and {manifest.epoch} full epochs completed"
-        + ("" if manifest.finite else "; contains NaN or Inf")
-    )
+    progress = format_count(manifest.step, "step")
+    if not manifest.has_parts:  # The manifests of restart mode do not record the epoch.
+        progress += f" and {format_count(manifest.epoch, 'full epoch')}"
+    output.data(f"{progress} completed" + ("" if manifest.finite else "; contains NaN or Inf"))
     columns = ("object", "tensors", "elements", "types", "size")
     cells = [(*list(row.values())[:3], ", ".join(row["types"]), format_bytes(row["bytes"])) for row in rows]
     output.table(columns, cells)
+
+
+def _object_name(path: str) -> str:
+    """Return the row of `show` that counts a tensor. Saved gradients have their own row, such as `model.grad`."""
+    name, *keys = path.partition(" ")[0].split(".")
+    is_gradient = bool(keys) and keys[0] in ("grad", "sparse_grad")
+    return f"{name}.{keys[0]}" if is_gradient else name
 
 
 @group.command()

@@ -57,7 +57,9 @@ def test_show_and_verify(root: Path) -> None:
     assert (shown["step"], shown["run"]) == (3, "run-a")
     [model] = shown["objects"]
     assert (model["object"], model["tensors"], model["elements"], model["types"]) == ("model", 2, 6, ["float32"])
-    assert "model" in call_for_job("show", "3").stdout
+    text = call_for_job("show", "3").stdout
+    assert "model" in text
+    assert "3 steps and 0 full epochs completed" in text
     assert "all hashes match" in call_for_job("verify", "1").stdout
     chunk = next(root.glob("saved/job/*-run-a-1/chunk-*"))
     chunk.write_bytes(b"x" * chunk.stat().st_size)
