@@ -20,12 +20,11 @@ def real_nodes() -> list[Cost]:
     with noisy_job(16, RANKS_PER_NODE) as job:
         failed = job.restart(peers_fail=True)
         stopped = job.restart(peers_fail=False)
-    # Growth with nodes times ranks gives 4. The bytes include periodic pings, so a slow restart raises the ratio.
     growth = (failed.sent / 16) / (small.sent / 4)
     return [
         Cost("Traffic from the broker in a restart of 128 ranks (MB)", stopped.sent / 1e6, 2),
         Cost("Traffic from the broker in a restart of 128 ranks that all fail (MB)", failed.sent / 1e6, 2),
-        Cost("Traffic per node in a restart of 128 ranks that all fail, relative to 32 ranks", growth, 2),
+        Cost("Traffic per node in a restart of 128 ranks that all fail, relative to 32 ranks", growth, 1.5),
         Cost("Stored events of a restart of 128 ranks (MB)", stopped.stored / 1e6, 0.15),
         Cost("Stored events of a restart of 128 ranks that all fail with 4 kB of text (MB)", failed.stored / 1e6, 0.7),
     ]
