@@ -190,9 +190,9 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
     )
     assert verify(events, run="r1").steps == 8
     # The first steps cannot be verified without the records of the earlier run.
+    causes = "the earlier part of the event log was lost, or the sample ledger is full"
     assert verify([e for e in events if getattr(e, "run", "r2") == "r2"]).problems == (
-        "no record of steps 0..4, although step 5 is committed: the earlier part of the event log was lost, "
-        "or the sample ledger is full",
+        f"no record of steps 0..4, although step 5 is committed: {causes}",
     )
 
 
