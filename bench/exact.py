@@ -37,7 +37,7 @@ from harness.offspring import ProcessTracker
 from harness.stage import WITHIN, DidNotHappen, Stage
 
 from reknit.events import JobFinished, StepsCommitted, WorldChanged
-from reknit.ledger.exactly_once import verify
+from reknit.job.ledger.exactly_once import verify
 
 RANDOM = 3
 """Default number of randomly generated fault scenarios."""

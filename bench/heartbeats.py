@@ -35,6 +35,7 @@ from harness.figures import median_and_max, quantiles
 from harness.job import NAME, Job, Log, wait_for
 from harness.offspring import ProcessTracker
 
+from reknit._utils import msgpack_codec
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
     AREAS,
@@ -49,7 +50,6 @@ from reknit.events import (
     WorldChanged,
     heartbeats,
 )
-from reknit.runtime import msgpack_codec
 
 RUN = "r1"
 SLOTS = 8000

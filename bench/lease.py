@@ -31,8 +31,8 @@ from harness.offspring import ProcessTracker
 
 from reknit.bus.bus import Received
 from reknit.events import LeaseGranted, ShardsReported, WorkerStarted
-from reknit.leases import ranges
-from reknit.leases.state import READ, Leases, apply_event, results_of
+from reknit.job.leases import ranges
+from reknit.job.leases.state import READ, Leases, apply_event, results_of
 from reknit.worker.leases.value_bytes import from_bytes
 
 MAX_REISSUE_MS = 50.0

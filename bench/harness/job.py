@@ -21,13 +21,13 @@ from typing import TypeVar
 
 from harness.hosts import HERE, Host, Hosts
 from harness.offspring import ProcessTracker
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, ProcessId
+from reknit.deploy.shared_control_plane import read_up_file
 from reknit.events import Event
-from reknit.launcher.shared_control_plane import read_up_file
-from reknit.runtime.errors import ControlPlaneUnreachable
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Event)

@@ -23,9 +23,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from reknit._utils import msgpack_codec
 from reknit.events import Heartbeat, NodeHeartbeat, WorkerHeartbeat, WorldChanged, heartbeats, kind_of
 from reknit.events.subjects import LIVE, ROOT, heartbeat_subject
-from reknit.runtime import msgpack_codec
 
 TURNS = 50
 """Number of event loop iterations over which the heartbeats of one interval are spread."""

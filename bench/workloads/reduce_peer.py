@@ -19,15 +19,15 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Range, ReductionSelected, ReductionServerJoined
-from reknit.links.connect_neighbors import accept_previous, connect_next
-from reknit.links.link import Link
-from reknit.links.listener import Listener
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello
-from reknit.reduction.block_sum import SlotSum
-from reknit.runtime.large_buffers import Buffer
+from reknit.network.links.connect_neighbors import accept_previous, connect_next
+from reknit.network.links.link import Link
+from reknit.network.links.listener import Listener
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import Section, Shape

@@ -12,7 +12,7 @@ import reknit
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 from reknit.worker.state.coordinator import publish_step
-from reknit.worker.state.device_queue import DeviceQueue
+from reknit.worker.state.tensors.device_queue import DeviceQueue
 
 STEPS, ROUNDS = map(int, sys.argv[1:])
 loss, norm = torch.ones((), requires_grad=True) * 2, torch.ones(())

@@ -81,15 +81,15 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
     """Load a checkpoint that the given system wrote into the model and optimizer."""
     if system == "reknit":
         from reknit.checkpoint.restore import open_verified
-        from reknit.worker.ring.training import serialization
-        from reknit.worker.ring.training.tracked import Tracked
+        from reknit.worker.ring.replica import serialization
+        from reknit.worker.ring.replica.tracked import Tracked
 
         restored = open_verified(path)
         serialization.load(Tracked(model=model, optimizer=optimizer), restored.index.layout, restored.read)
     elif system == "reknit_restart":
         from reknit.worker.state.checkpoints.source import CheckpointSource
-        from reknit.worker.state.items import Items
-        from reknit.worker.state.restore import Restorer
+        from reknit.worker.state.declared.items import Items
+        from reknit.worker.state.declared.restore import Restorer
         from reknit.worker.state.saved import SavedState
 
         saved = SavedState(CheckpointSource(path), 0, 1)

@@ -14,7 +14,7 @@ from soak_model import build, digest
 from soak_records import EPOCHS, GLOBAL_BATCH, SAMPLES, SEED, SLOTS, Recorder
 from torch.nn import functional
 
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 
 
 def main(directory: Path) -> None:

@@ -21,8 +21,8 @@ from reknit import events
 from reknit.cli.app import application
 from reknit.cli.help_layout import MODE_SECTIONS
 from reknit.config import settings
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor import exporter, metrics
-from reknit.status.alerts import AlertType
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:

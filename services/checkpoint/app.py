@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from functools import cache
 
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.bus.bus import Bus
+from reknit.bus.service_runner.service import Service, run_process, run_service
 from reknit.checkpoint.deadline import in_thread
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced
 from reknit.events import CheckpointDeleted
-from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError, StoreUnreachable
-from reknit.service_runner.service import Service, run_process, run_service
 
 from . import cleanup
 from .decide import CheckpointState, Cleanup, decide

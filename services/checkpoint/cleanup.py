@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 from collections.abc import Collection, Iterable
 
+from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
 from reknit.checkpoint.lineage import ancestry
@@ -23,7 +24,6 @@ from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath, exists
-from reknit.runtime.errors import CheckpointError
 
 from .decide import Catalog
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.checkpoint.manifest import generation_of, is_final_checkpoint, is_saver_checkpoint, run_of
 from reknit.events import (
     CheckpointCommitted,
@@ -17,8 +18,7 @@ from reknit.events import (
     JobSubmitted,
     MilestoneReached,
 )
-from reknit.run import history, lifecycle
-from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
+from reknit.job.run import history, lifecycle
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -13,12 +13,12 @@ from typing import Literal
 
 from reknit.config import host_list
 from reknit.events import JobSubmitted, ListedHost, Member, SizeLimits
-from reknit.run import sizes
+from reknit.job.run import sizes
 
 from . import topology
 from .observations import has_heartbeat_since, is_unresponsive
 from .quarantine import Quarantine, active_quarantines
-from .ring_order import first_order, next_order
+from .ring.ring_order import first_order, next_order
 from .state import LocalObservations, LogState, Node, Worker
 from .topology import natural_sort_key
 

@@ -12,12 +12,12 @@ import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ReknitError, UsageError
 from reknit.bus.bus import Bus
+from reknit.bus.service_runner.service import Service, run_process, run_service
 from reknit.config.address import split
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ReknitError, UsageError
-from reknit.service_runner.service import Service, run_process, run_service
 
 from .decide import PROBE_DELAYS, PROBE_TIMEOUT, QUIET_TICK, TcpProbe, decide, is_quiet
 from .job_expiry import expire_periodically

@@ -12,6 +12,15 @@ from collections.abc import Collection
 
 import xxhash
 
+from reknit.bus.service_runner.reducer_types import (
+    Decision,
+    Disconnected,
+    Publication,
+    ReducerInput,
+    Tick,
+    TraceStart,
+    not_yet_requested,
+)
 from reknit.events import (
     AgentLeft,
     DrainRequested,
@@ -32,17 +41,8 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.service_runner.reducer_types import (
-    Decision,
-    Disconnected,
-    Publication,
-    ReducerInput,
-    Tick,
-    TraceStart,
-    not_yet_requested,
-)
 
-from . import growth, missing_nodes, node_selection, remediation, restart_mode, runs, tracing
+from . import remediation, runs, tracing
 from .admission import (
     JOIN_SYNC_WINDOW,
     JOIN_WINDOW,
@@ -52,7 +52,6 @@ from .admission import (
     waiting_workers,
     workers_to_admit,
 )
-from .compatibility import mismatched_workers
 from .event_handlers import apply_event
 from .failure_detector import (
     BURST,
@@ -77,7 +76,9 @@ from .observations import (
     reported_unreachable,
 )
 from .quarantine import Quarantine
-from .reconfiguration import final_membership, propose, propose_targets
+from .restart import growth, missing_nodes, node_selection, restart_mode
+from .ring.compatibility import mismatched_workers
+from .ring.reconfiguration import final_membership, propose, propose_targets
 from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
 from .state import (
     LocalObservations,

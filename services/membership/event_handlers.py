@@ -10,6 +10,9 @@ import functools
 from collections.abc import Iterable
 from typing import Literal
 
+from reknit._utils import frozen
+from reknit._utils.errors import EXTERNAL_EXIT_CODES
+from reknit._utils.formatting import exception_line
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -45,15 +48,15 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.run import lifecycle
-from reknit.runtime import frozen
-from reknit.runtime.errors import EXTERNAL_EXIT_CODES
-from reknit.runtime.formatting import exception_line
-from reknit.sampling.sample_order import known_schedule
-from reknit.status.exit_status import failure_line
+from reknit.job.run import lifecycle
+from reknit.job.sampling.sample_order import known_schedule
+from reknit.job.status.exit_status import failure_line
 
-from . import admission, compatibility, quarantine, remediation, ring_retries
-from .compatibility import (
+from . import admission, quarantine, remediation
+from .failure_detector import make_evidence
+from .quarantine import NodeFailureHistory
+from .ring import compatibility, ring_retries
+from .ring.compatibility import (
     configuration_difference,
     dataset_change,
     dataset_difference,
@@ -61,8 +64,6 @@ from .compatibility import (
     numerics_difference,
     script_difference,
 )
-from .failure_detector import make_evidence
-from .quarantine import NodeFailureHistory
 from .state import (
     Failure,
     LinkHistory,

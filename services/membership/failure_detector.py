@@ -12,10 +12,10 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
+from reknit._utils.formatting import format_names
 from reknit.events import Evidence, EvidenceSource, Member, WorkerHeartbeat
-from reknit.gossip.config import TRAIN, Preset
-from reknit.gossip.observers import Reachability, aggregate_reports, observers
-from reknit.runtime.formatting import format_names
+from reknit.network.gossip.config import TRAIN, Preset
+from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
 
 from .observations import has_heartbeat_since, is_cut_off, is_late, is_unresponsive, node_is_gone, phi_of
 from .phi_accrual import SLOW

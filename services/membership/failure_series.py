@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Set as AbstractSet
 
-from reknit.run.retries import retry_pause, retry_period
+from reknit.job.run.retries import retry_pause, retry_period
 
 _MIN_TOTAL_PAUSE = 10.0  # Seconds. Even a run that has not worked retries a few failures if they differ.
 _MAX_LAST_PAUSE = 120.0  # Seconds. The job is idle for the whole pause, even if the outage ends immediately.

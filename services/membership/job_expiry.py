@@ -1,4 +1,4 @@
-"""Deletes the events and ledger records of finished jobs. `reknit.run.expiry` has the rules."""
+"""Deletes the events and ledger records of finished jobs. `reknit.job.run.expiry` has the rules."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import asyncio
 import time
 from collections import defaultdict
 
+from reknit._utils import log
+from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 from reknit.events import JobExpired, LeaseGranted, StepsCommitted
-from reknit.run import expiry
-from reknit.runtime import log
-from reknit.runtime.errors import ReknitError
+from reknit.job.run import expiry
 
 _CHECK_INTERVAL = 600.0
 _LIFECYCLE = ("job.requested", "job.submitted", "job.finished", "job.expired")

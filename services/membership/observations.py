@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit._utils import frozen
 from reknit.events import (
     AgentJoined,
     Event,
@@ -21,7 +22,6 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
-from reknit.runtime import frozen
 
 from . import tracing
 from .phi_accrual import EVIDENCE, LATE, Window

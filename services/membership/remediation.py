@@ -13,8 +13,8 @@ from collections.abc import Collection
 from reknit.config.scaling_goal import parse
 from reknit.events import Alert, DrainRequested, JobScaled
 
-from . import growth, world_sizes
 from .admission import nodes_of
+from .restart import growth, world_sizes
 from .state import Attempt, LogState, put
 
 COOLDOWN = 5.0  # Minimum seconds between two remediations.

@@ -11,13 +11,13 @@ import dataclasses
 import signal
 from collections.abc import Collection, Sequence
 
+from reknit._utils.formatting import format_count
 from reknit.events import JobFinished, JobStopRequested, Member
-from reknit.run.lifecycle import describe_nan_weights, describe_unsaved_result
-from reknit.runtime.formatting import format_count
+from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
 
-from . import ring_retries
-from .missing_nodes import describe_timeout
 from .observations import node_is_gone
+from .restart.missing_nodes import describe_timeout
+from .ring import ring_retries
 from .state import Failure, LocalObservations, LogState
 
 RETRIES = 3  # Number of restarts allowed after identical failures without progress.

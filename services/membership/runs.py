@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import msgspec
 
+from reknit.bus.service_runner.reducer_types import Publication
 from reknit.events import (
     Continuation,
     Event,
@@ -25,8 +26,7 @@ from reknit.events import (
     WorkerLeasing,
     WorldChanged,
 )
-from reknit.run.memory import generation_of
-from reknit.service_runner.reducer_types import Publication
+from reknit.job.run.memory import generation_of
 
 from .state import LogState, RunRequests, put
 

@@ -12,6 +12,7 @@ import functools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal, TypeAlias, TypeVar
 
+from reknit._utils import frozen
 from reknit.events import (
     AgentLeft,
     Alert,
@@ -42,8 +43,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL
-from reknit.run import lifecycle
-from reknit.runtime import frozen
+from reknit.job.run import lifecycle
 
 from .failure_series import FailureSeries
 from .phi_accrual import Window

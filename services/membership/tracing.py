@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from reknit._utils import frozen
+from reknit.bus.service_runner.reducer_types import TraceStart
 from reknit.events import (
     AgentLeft,
     Event,
@@ -16,8 +18,6 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.runtime import frozen
-from reknit.service_runner.reducer_types import TraceStart
 
 from .state import LocalObservations, LogState
 

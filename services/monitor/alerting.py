@@ -16,10 +16,10 @@ from typing import Literal
 
 from msgspec import structs
 
+from reknit.bus.service_runner.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
-from reknit.service_runner.reducer_types import Publication, not_yet_requested
-from reknit.status.alerts import AlertType
-from reknit.status.status import Key, Status
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.status import Key, Status
 
 Remedy = Literal["", "replace", "drain", "scale"]
 

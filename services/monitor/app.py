@@ -13,17 +13,18 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from reknit import telemetry
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
+from reknit.bus.service_runner.service import Runner, Service, run_process, run_service
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
-from reknit.report.incident import FAILURES
-from reknit.runtime import log, telemetry
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import UsageError
-from reknit.service_runner.service import Runner, Service, run_process, run_service
-from reknit.status.json_report import report
-from reknit.status.status import Status
+from reknit.job.report.incident import FAILURES
+from reknit.job.status.json_report import report
+from reknit.job.status.status import Status
 
 from .dashboard.auth import load_policy
 from .dashboard.routes import Jobs, worker_output

@@ -6,13 +6,13 @@ import dataclasses
 import statistics
 from collections.abc import Iterable
 
+from reknit._utils.formatting import format_count
+from reknit.bus.service_runner.reducer_types import Publication
 from reknit.config.scaling_goal import Goal, parse
 from reknit.events import NodesRequested, Workload
-from reknit.run import sizes
-from reknit.runtime.formatting import format_count
-from reknit.service_runner.reducer_types import Publication
-from reknit.status.alerts import AlertType
-from reknit.status.status import GONE
+from reknit.job.run import sizes
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.status import GONE
 
 from .alerting import Finding
 from .providers.provider import ProviderRequest

@@ -19,9 +19,9 @@ from reknit.events import (
     WorkerExited,
     WorldChanged,
 )
-from reknit.sampling.sample_order import known_schedule
-from reknit.sampling.step_time_histogram import LAST_BUCKET, bound, bucket_index
-from reknit.status.status import Status
+from reknit.job.sampling.sample_order import known_schedule
+from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound, bucket_index
+from reknit.job.status.status import Status
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, Event, Heartbeat
-from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput
-from reknit.status.alerts import AlertType, silenced_until
+from reknit.job.status.alerts import AlertType, silenced_until
 
 from . import autoscaler
 from .alerting import Finding, reconcile

@@ -12,9 +12,9 @@ from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
+from reknit._utils import log
+from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
-from reknit.runtime import log
-from reknit.runtime.errors import ReknitError
 
 from .metrics import MetricSet, Process, add_brokers, add_job, add_nodes, add_processes, processes_of, services_in
 from .notifications.delivery import Sender

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Literal
 
+from reknit._utils.formatting import format_count
 from reknit.events import (
     AgentLeft,
     CheckpointCommitted,
@@ -31,8 +32,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.runtime.formatting import format_count
-from reknit.status.status import Status
+from reknit.job.status.status import Status
 
 from .time_series import Point, Series, add, filter_increasing_steps, points_between
 

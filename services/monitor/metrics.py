@@ -10,8 +10,8 @@ from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from reknit.status.json_report import report
-from reknit.status.status import GONE, Status
+from reknit.job.status.json_report import report
+from reknit.job.status.status import GONE, Status
 
 from .counters import Histogram
 from .state import View

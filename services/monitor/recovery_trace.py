@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.report.incident import Incident, Span, divide
-from reknit.report.summary import trace_name
-from reknit.report.timeline import Timeline
+from reknit.job.report.incident import Incident, Span, divide
+from reknit.job.report.summary import trace_name
+from reknit.job.report.timeline import Timeline
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

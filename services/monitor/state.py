@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from reknit.bus.service_runner.reducer_types import ReducerInput
 from reknit.events import (
     Alert,
     AnyHeartbeat,
@@ -23,12 +24,11 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.report import reducer as report_reducer
-from reknit.report.summary import summarize
-from reknit.report.timeline import Timeline
-from reknit.service_runner.reducer_types import ReducerInput
-from reknit.status.reducer import apply_event, apply_heartbeats
-from reknit.status.status import Key, Status
+from reknit.job.report import reducer as report_reducer
+from reknit.job.report.summary import summarize
+from reknit.job.report.timeline import Timeline
+from reknit.job.status.reducer import apply_event, apply_heartbeats
+from reknit.job.status.status import Key, Status
 
 from .alerting import PendingAlerts
 from .counters import Totals

@@ -7,8 +7,8 @@ import statistics
 from collections.abc import Iterable, Mapping
 
 from reknit.events import DrainRequested, Event, MilestoneReached, NodeHeartbeat, WorkerHeartbeat, WorldChanged
-from reknit.status.alerts import AlertType
-from reknit.status.status import Status
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.status import Status
 
 # -------------------------------------------------------------------------------------------------------- Linear trends
 

@@ -9,8 +9,8 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
+from reknit._utils import memfd
 from reknit.config.child_process_env import ENDPOINT
-from reknit.runtime import memfd
 
 _MAX_ERROR_LENGTH = 200  # Maximum number of characters of stderr in an error message.
 

@@ -12,7 +12,12 @@ import os
 import signal
 import time
 
+from reknit import telemetry
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ReknitError, Unauthorized, UsageError
 from reknit.bus.bus import Bus, Received
+from reknit.bus.service_runner.service import run_process
 from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
 from reknit.config.home import secret_check
 from reknit.events import (
@@ -23,12 +28,8 @@ from reknit.events import (
     ServerHeartbeat,
     heartbeats,
 )
-from reknit.links.mutual_tls import MutualTls
-from reknit.run import lifecycle
-from reknit.runtime import log, telemetry
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ReknitError, Unauthorized, UsageError
-from reknit.service_runner.service import run_process
+from reknit.job.run import lifecycle
+from reknit.network.links.mutual_tls import MutualTls
 
 from .server import ReductionServer, RoundReport
 

@@ -18,17 +18,17 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from reknit.links import peer_connection, tcp
-from reknit.links.frames import Kind
-from reknit.links.listener import Listener
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_connection import Broken, SideServer
-from reknit.reduction import frame_io
-from reknit.reduction.addition import Dtype, add
-from reknit.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
-from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import WireError
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import Buffer
+from reknit.network.links import peer_connection, tcp
+from reknit.network.links.frames import Kind
+from reknit.network.links.listener import Listener
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_connection import Broken, SideServer
+from reknit.network.reduction import frame_io
+from reknit.network.reduction.addition import Dtype, add
+from reknit.network.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
 
 _MAX_WORKERS = 4096
 _UNACKNOWLEDGED_MILLISECONDS = 4000

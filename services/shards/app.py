@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reknit.leases.state import AREAS as LEASE_AREAS
-from reknit.service_runner.service import Service, run_process, run_service
+from reknit.bus.service_runner.service import Service, run_process, run_service
+from reknit.job.leases.state import AREAS as LEASE_AREAS
 
 from .decide import decide, is_quiet
 from .state import ShardsState

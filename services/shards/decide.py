@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 
 import xxhash
 
+from reknit._utils.formatting import format_count
+from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_yet_requested
 from reknit.events import (
     Event,
     LeaseGranted,
@@ -23,10 +25,8 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.leases import state as lease_state
-from reknit.runtime.formatting import format_count
-from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_yet_requested
+from reknit.job.leases import state as lease_state
+from reknit.job.sampling.micro_batch_assignment import split
 
 from . import speed
 from .leases import grant_leases

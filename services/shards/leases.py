@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from reknit.bus.service_runner.reducer_types import Publication
 from reknit.events import Grant, LeaseGranted, RunEndRequested, Spans
-from reknit.leases import ranges
-from reknit.leases.state import Lease, Leases, failed_shards
-from reknit.service_runner.reducer_types import Publication
+from reknit.job.leases import ranges
+from reknit.job.leases.state import Lease, Leases, failed_shards
 
 MAX_INITIAL_FAILURES = 4
 """Number of failed work items after which the run fails, if no item has succeeded or is still in progress."""

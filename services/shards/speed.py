@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 
 from reknit.events import Member, Range, WorkerHeartbeat
-from reknit.sampling.micro_batch_assignment import shares, split
+from reknit.job.sampling.micro_batch_assignment import shares, split
 
 # ------------------------------------------------------------------------------------------------------ Prior estimates
 # Prior estimates balance a job on heterogeneous machines from its first step, and give a replacement worker the right

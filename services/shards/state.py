@@ -21,9 +21,9 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.leases.state import Leases
-from reknit.run import lifecycle
-from reknit.sampling.sample_order import SampleSchedule, known_schedule
+from reknit.job.leases.state import Leases
+from reknit.job.run import lifecycle
+from reknit.job.sampling.sample_order import SampleSchedule, known_schedule
 
 from . import speed
 from .speed import SpeedTracker, with_node_label

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from ._utils.errors import ShardsFailed
     from .checkpoint.formats.state_dicts import load
     from .launcher.subscription import subscribe
-    from .runtime.errors import ShardsFailed
     from .worker.leases.api import lease
     from .worker.leases.file_cache.open_file import open as open  # noqa: A004
     from .worker.process.metrics import log
-    from .worker.ring.training.accumulation_schedule import GradientNoise
+    from .worker.ring.gradients.accumulation_schedule import GradientNoise
     from .worker.ring.training.ring_api import Ring, join
     from .worker.ring.training.step_api import Step
     from .worker.state.accumulation import accumulation_steps
@@ -33,10 +33,10 @@ __all__ = [
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
     "accumulation_steps": "reknit.worker.state.accumulation",
-    "GradientNoise": "reknit.worker.ring.training.accumulation_schedule",
+    "GradientNoise": "reknit.worker.ring.gradients.accumulation_schedule",
     "join": "reknit.worker.ring.training.ring_api",
     "lease": "reknit.worker.leases.api",
-    "ShardsFailed": "reknit.runtime.errors",
+    "ShardsFailed": "reknit._utils.errors",
     "load": "reknit.checkpoint.formats.state_dicts",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache.open_file",

@@ -24,16 +24,19 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parents[2]
 TEST_TOOLS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
 TORCH_TESTS = (
-    "tests/integration/runtime/test_torch_compat.py",
+    "tests/integration/_compat/test_torch_internals.py",
     "tests/e2e/restart/test_hang_detection.py",
     "tests/e2e/promises",
     "--ignore=tests/e2e/promises/test_generated_scripts.py",  # These scripts would take longer than all other tests.
 )
-LIGHTNING_TESTS = ("tests/integration/frameworks/test_lightning_attach.py", "tests/e2e/frameworks/test_lightning.py")
+LIGHTNING_TESTS = (
+    "tests/integration/worker/integrations/test_lightning_attach.py",
+    "tests/e2e/frameworks/test_lightning.py",
+)
 LIGHTNING_TOOLS = ("fsspec", "packaging", "pytorch-lightning", "torchmetrics")
 TRANSFORMERS = ("transformers", "accelerate")
 TRANSFORMERS_TESTS = (
-    "tests/integration/frameworks/test_transformers_attach.py",
+    "tests/integration/worker/integrations/test_transformers_attach.py",
     "tests/e2e/frameworks/test_transformers.py",
     "tests/e2e/frameworks/test_accelerate.py",
 )

@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from reknit.events import NodeQuarantined
-from reknit.gossip.config import TRAIN, Preset
+from reknit.network.gossip.config import TRAIN, Preset
 from reknit.services.membership.failure_detector import MAX_BURST
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse

@@ -6,9 +6,9 @@ import pytest
 
 from reknit.cli.status_lines import summary_lines
 from reknit.events import JobRestartRequested, JobScaled, TargetsSet, UsableSizes, UsableSizesReported
+from reknit.job.status import requests
+from reknit.job.status.json_report import report
 from reknit.services.membership.state import MembershipState
-from reknit.status import requests
-from reknit.status.json_report import report
 from support.simulation.elastic_job import ElasticJob
 
 

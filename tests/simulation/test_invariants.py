@@ -8,11 +8,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
+from reknit.deploy.embedded_broker import MAX_PAYLOAD
 from reknit.events import WorldChanged
-from reknit.gossip import members
-from reknit.gossip.members import State, with_state
-from reknit.launcher.embedded_broker import MAX_PAYLOAD
-from reknit.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
+from reknit.network.gossip import members
+from reknit.network.gossip.members import State, with_state
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.simulation import invariants as invariants_of

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from reknit.events import Member, WorldChanged
-from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members, name_in_ring
+from reknit.job.run.ring_repair_without_broker import ConfirmedExit, bypassed_members, name_in_ring
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import membership

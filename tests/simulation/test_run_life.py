@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection
 import pytest
 
 from reknit.events import JobSubmitted
-from reknit.run import lifecycle
-from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run import lifecycle
+from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from support.membership.run_model import GRACE, Job
 

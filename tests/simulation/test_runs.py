@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.run import terms
+from reknit.job.run import terms
 from support.simulation.runs import log
 from support.simulation.runs.history import History, Violation
 from support.simulation.runs.node import Node

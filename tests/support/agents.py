@@ -15,6 +15,7 @@ from typing import Literal, TypeVar
 
 import psutil
 
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import AGENT, AgentContext, Endpoint, to_env
@@ -29,7 +30,6 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.runtime.errors import ControlPlaneUnreachable
 from support import background
 from support.timeouts import TIMEOUT
 

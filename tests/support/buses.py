@@ -10,8 +10,8 @@ from pathlib import Path
 
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
+from reknit.deploy.embedded_broker import Broker, binary
 from reknit.events import JobScaled
-from reknit.launcher.embedded_broker import Broker, binary
 
 DEADLINE = 30.0
 """Default timeout in seconds. It only detects hangs, so it is generous."""

@@ -20,7 +20,7 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, TensorDataset
 
-from reknit.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import SampleSchedule
 from support.worker.declaration import declare
 
 SEED = 3

@@ -25,7 +25,7 @@ from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.events import CheckpointCommitted
 from reknit.services.checkpoint.decide import Catalog
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.state.checkpoints.committer import Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import Writer, flat_files

@@ -14,11 +14,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from reknit._utils.errors import ReknitError
 from reknit.bus.connection import Connection
 from reknit.bus.key_login import KeyLogin
 from reknit.config.child_process_env import Endpoint
-from reknit.launcher.embedded_broker import binary
-from reknit.runtime.errors import ReknitError
+from reknit.deploy.embedded_broker import binary
 from reknit.security import authority
 from reknit.security.key_file import key_path
 

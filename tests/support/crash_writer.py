@@ -21,8 +21,8 @@ from reknit.checkpoint.restore import latest_state
 from reknit.events import CheckpointFailed
 from reknit.services.checkpoint import cleanup
 from reknit.services.checkpoint.decide import Catalog
-from reknit.worker.ring.training.serialization import load
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.serialization import load
+from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, Saver, catalog_after
 
 KEEP = 2

@@ -36,6 +36,8 @@ if __name__ == "__main__":
     import atheris
 
 with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
+    from reknit._utils import msgpack_codec as codec
+    from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
     from reknit.bus.envelope import decode_event
     from reknit.checkpoint import chunks, manifest, restore
@@ -43,20 +45,18 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.checkpoint.tensor_layout import Index
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
-    from reknit.gossip.codec import PacketCodec
-    from reknit.gossip.messages import Packet
     from reknit.launcher import preemption
-    from reknit.links import frames, mutual_tls, peer_authentication, peer_connection
-    from reknit.runtime import msgpack_codec as codec
-    from reknit.runtime.errors import MALFORMED, ReknitError
+    from reknit.network.gossip.codec import PacketCodec
+    from reknit.network.gossip.messages import Packet
+    from reknit.network.links import frames, mutual_tls, peer_authentication, peer_connection
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions
     from reknit.worker.leases import value_bytes
     from reknit.worker.reduction import flat_layout
     from reknit.worker.ring.collective import recovery_collectives, step_agreement
     from reknit.worker.ring.protocol import recovery_plan
-    from reknit.worker.ring.training import serialization
-    from reknit.worker.ring.training.tracked import Tracked
+    from reknit.worker.ring.replica import serialization
+    from reknit.worker.ring.replica.tracked import Tracked
     from support.samples import SAMPLES
 
 PARSERS: dict[str, Callable[[bytes], bool]] = {}  # Each target returns True if the parser accepted the input.

@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 from typing import Any
 
+from reknit.bus.service_runner.service import Decision, ReducerInput
 from reknit.events import (
     AgentJoined,
     JobFinished,
@@ -20,7 +21,6 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.service_runner.service import Decision, ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.services.reducer_harness import ReducerHarness

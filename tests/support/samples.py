@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from reknit import events
-from reknit.runtime import msgpack_codec
+from reknit._utils import msgpack_codec
 
 CORPUS = Path(__file__).with_name("corpus")
 

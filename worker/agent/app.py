@@ -21,6 +21,9 @@ from typing import Any
 
 import psutil
 
+from reknit._utils.background_tasks import Tasks, readable
+from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.periodic import until_next_period
 from reknit.bus.bus import Bus, Received
 from reknit.config.address import join, split
 from reknit.config.child_process_env import AgentContext
@@ -34,11 +37,8 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
-from reknit.gossip.config import TRAIN
-from reknit.gossip.dissemination import GossipEvent
-from reknit.runtime.background_tasks import Tasks, readable
-from reknit.runtime.errors import ReknitError, UsageError
-from reknit.runtime.periodic import until_next_period
+from reknit.network.gossip.config import TRAIN
+from reknit.network.gossip.dissemination import GossipEvent
 from reknit.worker.process import agent_channel, liveness_lock
 from reknit.worker.process.memory import total_memory
 from reknit.worker.process.preloading import channel as import_channel

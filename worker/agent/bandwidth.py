@@ -13,16 +13,16 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import RunContext
 from reknit.events import AgentJoined, Event, Member, WorldChanged
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello
-from reknit.links.peer_connection import SideServer
-from reknit.runtime.errors import ReknitError
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello
+from reknit.network.links.peer_connection import SideServer
 
 if TYPE_CHECKING:
-    from reknit.links.listener import Listener
+    from reknit.network.links.listener import Listener
 
 _MIN_NODES = 4  # With fewer nodes, every ring order gives the same neighbors.
 BYTES, SECONDS = 2 << 20, 0.25  # A probe stops at whichever limit it reaches first.
@@ -46,7 +46,7 @@ class Bandwidth:
         """Listen for bandwidth probes and return `host:port`, or an empty string if the job has too few nodes."""
         own = self._context
         if self._listener is None and own.max_nodes >= _MIN_NODES:
-            from reknit.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
+            from reknit.network.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
             with contextlib.suppress(OSError):
                 self._listener = Listener(

@@ -10,14 +10,14 @@ import contextlib
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import RunContext
 from reknit.events import Member, WorldChanged
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello
-from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ReknitError
+from reknit.job.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello
 from reknit.worker.process.liveness_lock import LivenessLock
 
 NOTIFY_AFTER = 0.5  # Seconds to wait for a membership change, which normally takes milliseconds.

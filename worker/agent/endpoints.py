@@ -11,10 +11,10 @@ from http import HTTPStatus
 
 import msgspec
 
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.worker_log_tail import service_of
 from reknit.bus.bus import Bus
-from reknit.config.worker_log_tail import service_of
 from reknit.events.subjects import valid_name
-from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 
 from .decision.state import State
 from .worker_logs import WorkerLogs

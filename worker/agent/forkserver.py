@@ -23,7 +23,7 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from time import monotonic, sleep
 
-from reknit.runtime import _stdlib_compat
+from reknit._compat import stdlib_internals
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
@@ -65,12 +65,12 @@ class Forkserver:
     @property
     def guard(self) -> int:
         """PID of the orphan guard, which is the forkserver's parent; 0 if it has not been started."""
-        return _stdlib_compat.forkserver_pid() or 0
+        return stdlib_internals.forkserver_pid() or 0
 
     @property
     def sources(self) -> str:
         """Path of the saved copy of the training script's source code, in the agent's temporary directory."""
-        return str(Path(_stdlib_compat.temp_dir(), "sources"))
+        return str(Path(stdlib_internals.temp_dir(), "sources"))
 
     def ensure_running(self) -> None:
         """Start the orphan guard and the forkserver if necessary, without waiting for their imports.
@@ -80,7 +80,7 @@ class Forkserver:
         variables = {
             AGENT_PID: str(os.getpid()),
             AGENT_WILL: self.will.text if self.will is not None else "",
-            AGENT_SCRATCH: _stdlib_compat.temp_dir(),
+            AGENT_SCRATCH: stdlib_internals.temp_dir(),
         }
         if not self._preload_torch and PRELOAD not in os.environ:
             # A script may set environment variables before it imports torch, so its first start imports torch itself.
@@ -93,7 +93,7 @@ class Forkserver:
         )
         os.environ.update(variables)
         try:
-            _stdlib_compat.start_forkserver()
+            stdlib_internals.start_forkserver()
         finally:
             for name in variables:
                 del os.environ[name]
@@ -137,7 +137,7 @@ class Forkserver:
             out_end.close()
             err_end.close()
         # The exit status can be read only once, and `exit_code` would mistake its absence for a dead forkserver.
-        _stdlib_compat.reserve_exit_code(process)
+        stdlib_internals.reserve_exit_code(process)
         for end in (out, err):
             os.set_blocking(end.fileno(), False)
         assert process.pid is not None
@@ -153,13 +153,13 @@ class Forkserver:
         """Return the forkserver that imports ``modules``, and start it if necessary. Raises the errors of ``fork``."""
         if (server := self._shared.get(modules)) is not None and server.is_running:
             return server
-        address = str(Path(_stdlib_compat.temp_dir(), f"sock-{secrets.token_hex(6)}"))
+        address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
         ours, theirs = self._context.Pipe()
         with socket.socket(socket.AF_UNIX) as listener, theirs:
             listener.bind(address)
             Path(address).chmod(0o600)
             listener.listen()
-            arguments = modules, listener, theirs, _stdlib_compat.forkserver_key()
+            arguments = modules, listener, theirs, stdlib_internals.forkserver_key()
             process = self._context.Process(target=shared_forkserver.main, args=arguments)
             self._start(process, () if modules == TORCH else TORCH)
         if modules == TORCH and (row := procfs.entry(process.pid or 0)) is not None:
@@ -176,11 +176,11 @@ class Forkserver:
         if not shared:
             process.start()
             return
-        base = _stdlib_compat.switch_forkserver(self.share(shared).address)
+        base = stdlib_internals.switch_forkserver(self.share(shared).address)
         try:
             process.start()
         finally:
-            _stdlib_compat.switch_forkserver(base)
+            stdlib_internals.switch_forkserver(base)
 
     def check_not_lost(self) -> None:
         """Raise ``EOFError`` if a forkserver has died. Only the fork of a worker may recover from that."""
@@ -203,7 +203,7 @@ class Forkserver:
         if not wait([handle.process.sentinel], 0):
             return None
         try:
-            code = _stdlib_compat.read_exit_code(handle.process.sentinel)
+            code = stdlib_internals.read_exit_code(handle.process.sentinel)
         except (OSError, EOFError):
             # The forkserver was killed, and the kernel killed its workers with it.
             self.lost = True
@@ -214,7 +214,7 @@ class Forkserver:
 
     def recover(self) -> None:
         """Restart the orphan guard and the forkserver. Call this from the main thread, after `ended`."""
-        tracker = _stdlib_compat.resource_tracker_pid()
+        tracker = stdlib_internals.resource_tracker_pid()
         if not self._alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the agent.
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
@@ -231,7 +231,7 @@ class Forkserver:
                 os.kill(self.guard, signal.SIGUSR1)
         ended = self.ended(seconds)
         # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this directory.
-        shutil.rmtree(_stdlib_compat.temp_dir(), ignore_errors=True)
+        shutil.rmtree(stdlib_internals.temp_dir(), ignore_errors=True)
         return ended
 
     def ended(self, seconds: float) -> bool:

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from reknit._utils import log
+from reknit._utils.errors import WireError
 from reknit.config.address import Address, join
-from reknit.gossip.codec import PacketCodec
-from reknit.gossip.config import LocalNode, Preset
-from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.protocol import Gossip
-from reknit.runtime import log
-from reknit.runtime.errors import WireError
+from reknit.network.gossip.codec import PacketCodec
+from reknit.network.gossip.config import LocalNode, Preset
+from reknit.network.gossip.dissemination import GossipEvent
+from reknit.network.gossip.protocol import Gossip
 from reknit.security.key_file import read_key
 
 _BUFFER = 1 << 20

@@ -16,11 +16,11 @@ from contextlib import suppress
 
 import msgspec
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ReknitError
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
-from reknit.links.peer_connection import SILENCE
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ReknitError
+from reknit.network.links.peer_connection import SILENCE
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.snapshots import transfer
 

@@ -8,8 +8,8 @@ import signal
 import time
 from contextlib import suppress
 
-from reknit.runtime import memfd
-from reknit.status.exit_status import describe_exit_code
+from reknit._utils import memfd
+from reknit.job.status.exit_status import describe_exit_code
 
 from .decision.state import HealthChecked
 

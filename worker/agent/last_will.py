@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
+from reknit._utils.errors import ReknitError, Unauthorized
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentLeft
-from reknit.runtime.errors import ReknitError, Unauthorized
 from reknit.worker.process.liveness_lock import LivenessLock
 
 from . import procfs

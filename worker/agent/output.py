@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO
 
-from reknit.runtime.background_writer import BackgroundWriter
-from reknit.runtime.non_utf8_text import BYTES
+from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.non_utf8_text import BYTES
 
 if TYPE_CHECKING:  # The agent imports asyncio only after it has started the forkserver.
     from .worker_logs import WorkerLogs

@@ -11,7 +11,8 @@ import os
 import sys
 from importlib import import_module
 
-from reknit.runtime import _torch_compat, process_title
+from reknit._compat import torch_internals
+from reknit._utils import process_title
 from reknit.worker.process import sigterm
 
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
@@ -23,7 +24,7 @@ TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
 WARM = (
     "numpy",
     "torch",
-    _torch_compat.DYNAMO_MODULE,  # The first optimizer imports this, which would delay every worker.
+    torch_internals.DYNAMO_MODULE,  # The first optimizer imports this, which would delay every worker.
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._compat import stdlib_internals
 from reknit.checkpoint.manifest import generation_of, run_of
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
@@ -41,8 +42,7 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.run import history
-from reknit.runtime import _stdlib_compat
+from reknit.job.run import history
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import Progress
 from reknit.worker.restart import numa_binding, output
@@ -170,7 +170,7 @@ class Ranks:
             return
         is_redirected = any(options.redirects.values()) or any(options.tee.values())
         # The agent removes its own temporary directory when it exits, but redirected output must remain.
-        default = tempfile.gettempdir() if is_redirected else _stdlib_compat.temp_dir()
+        default = tempfile.gettempdir() if is_redirected else stdlib_internals.temp_dir()
         try:
             root = options.log_dir or default
             self._log_directory = await asyncio.to_thread(output.create_log_directory, root, options.run_id)

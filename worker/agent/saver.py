@@ -13,9 +13,9 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from multiprocessing.context import ForkServerProcess
 
+from reknit._utils.background_tasks import readable
 from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, WorkerHeartbeat
-from reknit.runtime.background_tasks import readable
 from reknit.worker.process import agent_channel
 from reknit.worker.state.save_requests import SaveRequest
 

@@ -7,9 +7,9 @@ import signal
 import socket
 from typing import NoReturn
 
-from reknit.runtime import process_title
-from reknit.runtime.errors import ReknitError
-from reknit.runtime.prctl import die_with_parent
+from reknit._utils import process_title
+from reknit._utils.errors import ReknitError
+from reknit._utils.prctl import die_with_parent
 from reknit.worker.process import agent_channel
 from reknit.worker.state.save_requests import GroupSave, SaveRequest
 
@@ -37,6 +37,6 @@ def _save(request: SaveRequest, agent: socket.socket) -> None:
 
         save_with_group(request, agent)
     else:
-        from reknit.worker.ring.training.saver import save  # noqa: PLC0415
+        from reknit.worker.ring.replica.saver import save  # noqa: PLC0415
 
         save(request, lambda event: agent_channel.send(agent, agent_channel.CheckpointEnded(event)))

@@ -13,8 +13,9 @@ from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerProcess
 from typing import NoReturn
 
-from reknit.runtime import _stdlib_compat, process_title
-from reknit.runtime.prctl import die_with_parent
+from reknit._compat import stdlib_internals
+from reknit._utils import process_title
+from reknit._utils.prctl import die_with_parent
 from reknit.worker.process import sigterm
 
 from . import procfs
@@ -58,5 +59,5 @@ def main(modules: Sequence[str], listener: socket.socket, status: Connection, ke
     # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes the descriptor.
     alive = os.dup(status.fileno())
     status.close()
-    _stdlib_compat.serve_forks(listener.detach(), alive, key)
+    stdlib_internals.serve_forks(listener.detach(), alive, key)
     os._exit(0)

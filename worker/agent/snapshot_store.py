@@ -10,16 +10,16 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypedDict
 
+from reknit._utils import memfd
 from reknit.config.child_process_env import RunContext
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_connection import SideServer
-from reknit.runtime import memfd
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_connection import SideServer
 from reknit.worker.process.agent_channel import Peers
 from reknit.worker.state.snapshots import header, transfer
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
 
 if TYPE_CHECKING:
-    from reknit.links.listener import Listener
+    from reknit.network.links.listener import Listener
 
 _MAX_CONNECTIONS = 16_384  # After a restart, every rank of a DDP job reads from every node at the same time.
 
@@ -60,7 +60,7 @@ class SnapshotStore:
         """Start serving state snapshots to other nodes. Returns ``host:port``, or "" if the job has only one node."""
         context = self._context
         if self._listener is None and context.max_nodes > 1:
-            from reknit.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
+            from reknit.network.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
             _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

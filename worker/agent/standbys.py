@@ -12,10 +12,10 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, ImportsRecorded, JobRestartRequested, StandbyStatus
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
 from reknit.worker.process.preloading import channel, record
 from reknit.worker.process.preloading.record import Import, ImportRecord
 from reknit.worker.process.preloading.standby import StandbyPlan

@@ -12,13 +12,14 @@ import os
 import signal
 import sys
 
+from reknit._compat import stdlib_internals
+from reknit._utils import log, state_files
+from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_names
+from reknit._utils.prctl import adopt_orphans
+from reknit._utils.startup import import_nats_without_websockets
 from reknit.config import socket_directory
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
-from reknit.runtime import _stdlib_compat, log, state_files
-from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import format_names
-from reknit.runtime.prctl import adopt_orphans
-from reknit.runtime.startup import import_nats_without_websockets
 from reknit.worker.process.environment import choose_threads, foreign_variables
 
 from .forkserver import Forkserver
@@ -47,7 +48,7 @@ def _run_agent(context: AgentContext) -> int:
     display = Console()
     threads = _prepare_environment(context, display)
     adopt_orphans()
-    _stdlib_compat.set_temp_dir(socket_directory.make())
+    stdlib_internals.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
         LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
     )
@@ -55,7 +56,7 @@ def _run_agent(context: AgentContext) -> int:
     import_nats_without_websockets()
     import asyncio
 
-    from reknit.runtime import telemetry
+    from reknit import telemetry
 
     from .app import supervise
 

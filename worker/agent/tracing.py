@@ -10,10 +10,10 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
+from reknit import telemetry
 from reknit.bus.bus import Bus
 from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
-from reknit.runtime import telemetry
-from reknit.status.exit_status import describe_exit_code
+from reknit.job.status.exit_status import describe_exit_code
 
 from .decision.state import Post
 

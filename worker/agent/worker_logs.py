@@ -8,9 +8,9 @@ import time
 from concurrent.futures import Future
 from pathlib import Path
 
-from reknit.config.worker_log_tail import read_tail
-from reknit.runtime import state_files
-from reknit.runtime.state_files import LogFile
+from reknit._utils import state_files
+from reknit._utils.state_files import LogFile
+from reknit._utils.worker_log_tail import read_tail
 
 from .decision import log_space
 from .decision.log_space import Fault

@@ -15,8 +15,8 @@ from typing import Any
 from accelerate import utils
 from accelerate.commands import launch
 
-from reknit.runtime import _accelerate_compat
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
+from reknit.worker.state.adapters import _accelerate_compat
 
 _RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 

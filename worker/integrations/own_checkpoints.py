@@ -6,7 +6,7 @@ import dataclasses
 import os
 from collections.abc import Callable
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -19,15 +19,15 @@ from typing import Any
 import msgspec
 import xxhash
 
+from reknit._utils.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
+from reknit._utils.formatting import format_count
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Grant, LeaseGranted, ResultsPublished, ShardResult, ShardsReported, WorkerLeasing
 from reknit.events.subjects import valid_name
-from reknit.leases.state import READ, results_of
-from reknit.runtime.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
-from reknit.runtime.formatting import format_count
+from reknit.job.leases.state import READ, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
@@ -297,7 +297,7 @@ def _check_source(name: str, source: Any) -> None:
 def _digest(source: Any, order: Sequence[int]) -> str:
     """Return a digest of a data source's items and custom shard order, or "" if neither can be compared."""
     if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
-        content = importlib.import_module("reknit.worker.state.content_digest")  # See `_codec`.
+        content = importlib.import_module("reknit.worker.state.tensors.content_digest")  # See `_codec`.
         source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))]
     plain = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
     if not plain and isinstance(order, range):

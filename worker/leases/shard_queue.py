@@ -13,7 +13,7 @@ from collections.abc import Iterable
 import msgspec
 
 from reknit.events import FailedShard, Spans, Taken
-from reknit.leases import ranges
+from reknit.job.leases import ranges
 
 PREFETCH_SECONDS = 0.4  # The amount of work to keep in the queue.
 MAX_REQUEST = 1024  # The maximum number of shards per request.

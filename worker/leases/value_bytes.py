@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import parsing
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import parsing
 
 
 def to_bytes(value: Any, what: str) -> bytes:

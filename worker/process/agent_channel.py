@@ -11,6 +11,7 @@ from typing import Literal
 
 import msgspec
 
+from reknit._utils import msgpack_codec
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -32,8 +33,7 @@ from reknit.events import (
     UsableSizes,
     Waits,
 )
-from reknit.run.resume_test_plan import ResumeTestPlan
-from reknit.runtime import msgpack_codec
+from reknit.job.run.resume_test_plan import ResumeTestPlan
 
 _MAX_MESSAGE_BYTES = 128 * 1024
 

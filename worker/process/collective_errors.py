@@ -13,8 +13,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.torch_features import COLLECTIVE_ERRORS
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import COLLECTIVE_ERRORS
 
 from .script_misuse import warn_once
 
@@ -22,7 +22,7 @@ from .script_misuse import warn_once
 def check_process_groups(device: torch.device | None) -> None:
     """Raise ``DistBackendError`` if a collective has failed in any of the script's process groups."""
     try:
-        for name, backend in _torch_compat.accelerator_backends():
+        for name, backend in torch_internals.accelerator_backends():
             check_backend(backend, device, f"process group {name}")
     except (AttributeError, TypeError) as error:
         feature = COLLECTIVE_ERRORS
@@ -33,10 +33,10 @@ def check_backend(backend: Any, device: torch.device | None, name: str) -> None:
     """Raise ``DistBackendError`` if a collective of one backend has failed. This does not wait for the device."""
     is_nccl = dist.is_nccl_available() and isinstance(backend, dist.ProcessGroupNCCL)
     watchdog_only_logs = is_nccl and os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") == "0"
-    error = _torch_compat.backend_error(backend)
+    error = torch_internals.backend_error(backend)
     if invalidates_results(error, watchdog_only_logs=watchdog_only_logs):
         cause = error
-    elif is_nccl and _torch_compat.is_nccl_aborted(backend, device):  # A blocking wait aborts without the watchdog.
+    elif is_nccl and torch_internals.is_nccl_aborted(backend, device):  # A blocking wait aborts without the watchdog.
         cause = "its communicator was aborted"
     else:
         return

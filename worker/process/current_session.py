@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread

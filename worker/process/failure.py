@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 import traceback
 
+from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration, UsageError
+from reknit._utils.formatting import without_cuda_advice
 from reknit.events import WorkerFailed
-from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration, UsageError
-from reknit.runtime.formatting import without_cuda_advice
 
 
 class Left(SystemExit):

@@ -21,7 +21,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from reknit.runtime import _stdlib_compat, memfd
+from reknit._compat import stdlib_internals
+from reknit._utils import memfd
 
 _PAGE = mmap.PAGESIZE
 _HOLDER = 2048
@@ -86,7 +87,7 @@ class LivenessLock:
             raise OSError(errno.ENOTSUP, "the mutex of this C library is larger than supported")
 
     def __reduce__(self) -> tuple[Callable[[Any], LivenessLock], tuple[Any]]:
-        return _unpickle, (_stdlib_compat.picklable_fd(self._fd),)
+        return _unpickle, (stdlib_internals.picklable_fd(self._fd),)
 
     @property
     def holder(self) -> int:

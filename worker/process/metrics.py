@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER
 from reknit.events import MAX_METRICS, LoggedValue
-from reknit.runtime.errors import UsageError
 
 from .script_misuse import warn_once
 from .streams import current_stream

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from reknit.runtime.errors import UnsupportedInRingMode
+from reknit._utils.errors import UnsupportedInRingMode
 
 EARLY = 10
 """Number of steps at the start of a run during which misuse raises an error instead of printing a warning."""

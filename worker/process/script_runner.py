@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-from reknit.runtime import _stdlib_compat
+from reknit._compat import stdlib_internals
 
 from .liveness_lock import LivenessLock
 from .preloading.standby import StandbyPlan
@@ -29,8 +29,8 @@ def become_main_process() -> None:
     """
     multiprocessing.set_start_method(None, force=True)
     # The agent's temporary directory is kept, because its path is short enough for sockets and the agent removes it.
-    _stdlib_compat.reset_current_process()
-    _stdlib_compat.forget_forkserver()
+    stdlib_internals.reset_current_process()
+    stdlib_internals.forget_forkserver()
 
 
 def reseed() -> None:

@@ -25,8 +25,8 @@ from typing import IO
 
 import xxhash
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 
 _LARGEST = 4 << 20
 """Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data."""

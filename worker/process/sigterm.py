@@ -14,7 +14,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from reknit.runtime import _stdlib_compat
+from reknit._compat import stdlib_internals
 
 _leave: Callable[[], None] | None = None
 _script_handler: Any = None
@@ -47,7 +47,7 @@ def reinstall_handler() -> None:
     Has no effect outside the main thread or without `reknit run`.
     """
     global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
-    if _leave is None or _stdlib_compat.signal_handler(signal.SIGTERM) is _handle:
+    if _leave is None or stdlib_internals.signal_handler(signal.SIGTERM) is _handle:
         return
     now = signal.getsignal(signal.SIGTERM)
     if now is None:  # Native code installed the handler, so it cannot be chained.

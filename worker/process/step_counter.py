@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from reknit.runtime import memfd
+from reknit._utils import memfd
 
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""

@@ -6,9 +6,9 @@ import sys
 import threading
 from contextlib import suppress
 
+from reknit._utils.errors import UsageError
 from reknit.events import UsableSizes
-from reknit.run.sizes import describe_unusable
-from reknit.runtime.errors import UsageError
+from reknit.job.run.sizes import describe_unusable
 
 from . import agent_channel
 

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from reknit import telemetry
+from reknit._utils.large_buffers import Buffer, anonymous
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import ReductionSelected
-from reknit.reduction.block_sum import Blocks
-from reknit.reduction.rounds import Round, Term
-from reknit.runtime import telemetry
-from reknit.runtime.large_buffers import Buffer, anonymous
+from reknit.network.reduction.block_sum import Blocks
+from reknit.network.reduction.rounds import Round, Term
 
 from . import plan
 from .flat_layout import Chunk, Section, Shape

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from reknit.links.connect_neighbors import MembershipChangedError
-from reknit.links.link import Link, LinkBroken
+from reknit.network.links.connect_neighbors import MembershipChangedError
+from reknit.network.links.link import Link, LinkBroken
 
 T = TypeVar("T")
 _POLL_INTERVAL = 0.05

@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from reknit.reduction.block_sum import Blocks
-from reknit.runtime.formatting import format_bandwidth, format_count
+from reknit._utils.formatting import format_bandwidth, format_count
+from reknit.network.reduction.block_sum import Blocks
 
 LINKS = ""
 """The name under which the bandwidth of the slowest link between the workers is stored with those of the servers."""

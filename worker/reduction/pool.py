@@ -15,18 +15,18 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.config.address import split
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Event, Member, ReductionServerJoined, ReductionServerLeft
-from reknit.links import peer_connection, tcp
-from reknit.links.frames import Kind
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello, Refused
-from reknit.links.peer_connection import Broken
-from reknit.reduction import frame_io
-from reknit.reduction.rounds import PURPOSE, Round
-from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import WireError
+from reknit.network.links import peer_connection, tcp
+from reknit.network.links.frames import Kind
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello, Refused
+from reknit.network.links.peer_connection import Broken
+from reknit.network.reduction import frame_io
+from reknit.network.reduction.rounds import PURPOSE, Round
 
 SILENCE = 2.0
 """Seconds without any data after which a server is considered frozen or unreachable."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
+from reknit._utils.errors import UsageError
 from reknit.config.address import split
 from reknit.config.child_process_env import RankOptions
 from reknit.events import WorldChanged
-from reknit.runtime.errors import UsageError
 
 
 def rank_environment(

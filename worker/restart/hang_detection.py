@@ -9,10 +9,10 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import HANG_DETECTION
+from reknit._utils.errors import UsageError
 from reknit.events import RankError
-from reknit.runtime import _torch_compat
-from reknit.runtime.errors import UsageError
-from reknit.runtime.torch_features import HANG_DETECTION
 from reknit.worker.process import agent_channel
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ class FlightRecorder:
         self._agent, self._required = agent, required
         self._available = True
         self._checked = False  # The recorder has shown a collective in the expected format.
-        self._groups: list[_torch_compat.GroupSettings] = []
+        self._groups: list[torch_internals.GroupSettings] = []
         self._group_ids: list[int] = []
         self._groups_read_at = -math.inf
 
@@ -42,15 +42,15 @@ class FlightRecorder:
 
     def count(self, counters: list[dict[str, Any]]) -> int | None:
         """Return the number of collectives that have started, or None if the recorder has not seen any."""
-        return self._read(lambda: _torch_compat.count_collectives(counters)) if counters else None
+        return self._read(lambda: torch_internals.count_collectives(counters)) if counters else None
 
     def progress(self, counters: list[dict[str, Any]]) -> object:
         """Return a value that remains the same while the rank is stalled."""
-        return self._read(lambda: _torch_compat.collective_progress(counters))
+        return self._read(lambda: torch_internals.collective_progress(counters))
 
-    def pending(self) -> list[_torch_compat.PendingCollective]:
+    def pending(self) -> list[torch_internals.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
-        return self._read(_torch_compat.pending_collectives) or []
+        return self._read(torch_internals.pending_collectives) or []
 
     def update_groups(self, now: float) -> None:
         """Read the settings of the script's process groups if they may have changed."""
@@ -73,20 +73,20 @@ class FlightRecorder:
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
         """Return whether :meth:`pending`, which is much slower, may find a collective."""
-        return bool(self._read(lambda: _torch_compat.may_have_pending_collective(counters)))
+        return bool(self._read(lambda: torch_internals.may_have_pending_collective(counters)))
 
     def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
         """Return a value that identifies the incomplete collectives of each process group that has any."""
-        return self._read(lambda: _torch_compat.running_collectives(counters)) or []
+        return self._read(lambda: torch_internals.running_collectives(counters)) or []
 
     def _update_groups(self, now: float) -> None:
-        ids = _torch_compat.process_group_ids()
+        ids = torch_internals.process_group_ids()
         if ids == self._group_ids and now - self._groups_read_at < _GROUPS_INTERVAL:
             return
         self._group_ids = ids
         self._groups_read_at = now
         reported = {backend for group in self._groups for backend in group.unobservable_backends}
-        self._groups = _torch_compat.process_group_settings()
+        self._groups = torch_internals.process_group_settings()
         for group in self._groups:
             for backend in group.unobservable_backends:
                 reason = f"torch's flight recorder does not record the backend {backend}"
@@ -99,14 +99,14 @@ class FlightRecorder:
                 agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 
     def _checked_counters(self) -> list[dict[str, Any]]:
-        counters = _torch_compat.collective_counters()
+        counters = torch_internals.collective_counters()
         if not self._checked:
             try:
                 backends = sys.modules["torch.distributed"].get_backend_config()
             except (TypeError, ValueError):  # The script has just destroyed its process group.
                 return counters
-            _torch_compat.check_flight_recorder(backends)
-            _torch_compat.pending_collectives()
+            torch_internals.check_flight_recorder(backends)
+            torch_internals.pending_collectives()
             self._checked = bool(counters)
         return counters
 

@@ -12,8 +12,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.errors import UsageError
+from reknit._compat import torch_internals
+from reknit._utils.errors import UsageError
 
 
 async def find_cpus(mode: str) -> list[tuple[int, ...]]:
@@ -54,7 +54,7 @@ def cpus_of(by_gpu: Sequence[tuple[int, ...]], local_rank: int) -> tuple[int, ..
 def _main(mode: str) -> None:
     import torch  # noqa: PLC0415 - The agent imports this module.
 
-    by_gpu = [sorted(_torch_compat.numa_cpus(mode, gpu)) for gpu in range(torch.cuda.device_count())]
+    by_gpu = [sorted(torch_internals.numa_cpus(mode, gpu)) for gpu in range(torch.cuda.device_count())]
     if not by_gpu:
         sys.exit("no CUDA device is visible")
     if [] in by_gpu:

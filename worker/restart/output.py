@@ -15,8 +15,8 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from reknit._utils.background_writer import BackgroundWriter
 from reknit.config.child_process_env import RankOptions
-from reknit.runtime.background_writer import BackgroundWriter
 
 STREAM_NAMES = {1: "stdout", 2: "stderr"}
 _PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"

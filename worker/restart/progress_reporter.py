@@ -17,9 +17,9 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from reknit._compat import stdlib_internals, torch_internals
+from reknit._utils.periodic import until_next_period
 from reknit.events import Stall
-from reknit.runtime import _stdlib_compat, _torch_compat
-from reknit.runtime.periodic import until_next_period
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.script_runner import is_launcher_frame
 
@@ -73,8 +73,8 @@ class ProgressReporter:
         self._is_connecting = False
         self._activity: object = None
         self._active_at = time.monotonic()
-        self._pending: list[_torch_compat.PendingCollective] | None = None
-        self._call: _torch_compat.DistributedCall | None = None
+        self._pending: list[torch_internals.PendingCollective] | None = None
+        self._call: torch_internals.DistributedCall | None = None
         self._called_at = self._active_at
         self._wall_time = time.time  # The script may patch the module.
         self._stack = ""
@@ -132,7 +132,7 @@ class ProgressReporter:
         self._sampler.add(now, counters, self._recorder.running(counters))
 
     def _report(self, now: float) -> None:
-        frames = _script_frames(_stdlib_compat.thread_stack(self._main_thread))
+        frames = _script_frames(stdlib_internals.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
         if (initializing or initialized) and not self._is_connecting:
@@ -145,7 +145,7 @@ class ProgressReporter:
         active = activity != self._activity
         if active:
             self._activity, self._active_at, self._pending = activity, now, None
-        call = _torch_compat.distributed_call([frame for frame, _ in frames])
+        call = torch_internals.distributed_call([frame for frame, _ in frames])
         if active or call != self._call:
             self._call = call
             self._called_at = now
@@ -201,7 +201,7 @@ class ProgressReporter:
             return Stall(seconds=seconds, collective="a collective", open_ended=True)
         return Stall(seconds=seconds)
 
-    def _recorded_wait(self, seconds: float, pending: list[_torch_compat.PendingCollective]) -> Stall:
+    def _recorded_wait(self, seconds: float, pending: list[torch_internals.PendingCollective]) -> Stall:
         oldest = pending[0]
         # The entry of a point-to-point operation can be much older than the wait.
         waited = seconds if oldest.is_p2p else self._wall_time() - oldest.created_at
@@ -221,7 +221,7 @@ class ProgressReporter:
             return self._recorder.sees_all_collectives
         return self._recorder.may_be_pending(counters) and any(not c.is_p2p for c in self._pending_collectives())
 
-    def _pending_collectives(self) -> list[_torch_compat.PendingCollective]:
+    def _pending_collectives(self) -> list[torch_internals.PendingCollective]:
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
             self._pending = self._recorder.pending()
         return self._pending

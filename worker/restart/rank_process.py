@@ -21,12 +21,13 @@ from typing import NoReturn
 
 import msgspec
 
+from reknit._compat import torch_internals
+from reknit._utils import process_title
+from reknit._utils.errors import StateError, UsageError
+from reknit._utils.non_utf8_text import for_os
+from reknit._utils.prctl import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import RankError
-from reknit.runtime import _torch_compat, process_title
-from reknit.runtime.errors import StateError, UsageError
-from reknit.runtime.non_utf8_text import for_os
-from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process import agent_channel, script_runner
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.initial_seed import seed_generators
@@ -74,7 +75,7 @@ def main(
     os.dup2(stdout.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
     _open_output_streams()
-    _torch_compat.enable_flight_recorder()
+    torch_internals.enable_flight_recorder()
     fresh = _Interpreter(dict(os.environ), list(sys.path))
     expected: dict[str, str] = {}
     is_bound, inherited = False, recorder.loaded_shared_modules()
@@ -168,7 +169,7 @@ def continue_afresh(arguments: int, agent: int, imports: int) -> NoReturn:
         os.set_inheritable(descriptor, False)
     _set_title(order, from_env(WORKER, WorkerContext), "worker")
     _open_output_streams()
-    _torch_compat.enable_flight_recorder()
+    torch_internals.enable_flight_recorder()
     _start(order, start, socket.socket(fileno=agent), _Recording(socket.socket(fileno=imports)), no_python=False)
 
 

@@ -12,8 +12,8 @@ import signal
 import socket
 from typing import NoReturn
 
-from reknit.runtime import process_title
-from reknit.runtime.prctl import die_with_parent
+from reknit._utils import process_title
+from reknit._utils.prctl import die_with_parent
 
 
 def serve(listener: socket.socket) -> NoReturn:

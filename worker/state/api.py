@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch import nn
 
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.runtime.errors import UsageError
 from reknit.worker.process import agent_channel
 
-from .capture import capture
 from .ddp.bucket_order import ddp_models
 from .ddp.ordered_reduction import OrderedHooks
+from .declared.capture import capture
+from .declared.items import Items
 from .group import report
-from .items import Items
 from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 

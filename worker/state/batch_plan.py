@@ -6,8 +6,8 @@ import dataclasses
 
 import msgspec
 
+from reknit._utils.errors import UsageError
 from reknit.events import UsableSizes
-from reknit.runtime.errors import UsageError
 
 from .global_batch import GlobalBatch
 

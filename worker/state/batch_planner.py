@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from reknit.runtime.formatting import format_count
+from reknit._utils.formatting import format_count
 from reknit.worker.process import usable_sizes
 
 from . import batch_plan

@@ -8,9 +8,9 @@ from typing import Any
 from . import restorable_sizes
 from .accumulation import declared_batch
 from .batch_meter import BatchMeter, ChangedBatch, ShortUpdate, Update
+from .declared.items import Items
+from .declared.optimizer_steps import OptimizerSteps
 from .group import Group
-from .items import Items
-from .optimizer_steps import OptimizerSteps
 from .saved import SavedState
 
 _RESTARTED_INDEX = (

@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime.formatting import format_names
+from reknit._utils import msgpack_codec
+from reknit._utils.formatting import format_names
 from reknit.worker.process import script_snapshot
 
-from . import hyperparameters
-from .hyperparameters import Hyperparameters
-from .items import Items
+from .declared import hyperparameters
+from .declared.hyperparameters import Hyperparameters
+from .declared.items import Items
 from .verification.verdict import Condition
 
 _LISTED_FILES = 5

@@ -14,14 +14,15 @@ from typing import Any
 
 import msgspec
 
+from reknit._compat import torch_internals
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError, UsageError
+from reknit._utils.formatting import format_count
 from reknit.checkpoint.description import LOOPS
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import StepRanges
-from reknit.run.grace import accumulation_timeout, pending_checkpoint_timeout
-from reknit.runtime import _torch_compat, log
-from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.formatting import format_count
+from reknit.job.run.grace import accumulation_timeout, pending_checkpoint_timeout
 from reknit.worker.process import agent_channel
 from reknit.worker.process.collective_errors import check_process_groups
 from reknit.worker.process.metrics import recorder
@@ -33,24 +34,24 @@ from .accumulation_wait import AccumulationWait
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .batch_watcher import BatchWatcher
-from .capture import CapturedState, capture
 from .checkpoints.rank_checkpoints import Checkpoints
-from .checksums import checksums
 from .ddp.bucket_order import BucketOrders
 from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
+from .declared.capture import CapturedState, capture
+from .declared.items import Items
+from .declared.optimizer_steps import OptimizerSteps
+from .declared.stale_gradients import describe_stale
+from .declared.unsaved_parameters import describe_unsaved
 from .deferred_sigterm import DeferredSigterm
-from .device_queue import DeviceQueue
 from .epoch_restriction import EpochRestriction
 from .group import Group
 from .history_requests import HistoryRequests
 from .initial_state import initialize
-from .items import Items
 from .keep_best import KeepBest
 from .loss_watcher import LossWatcher
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
-from .optimizer_steps import OptimizerSteps
 from .options import Options
 from .saved import SavedState
 from .snapshots.buffers import SnapshotMemory
@@ -58,10 +59,10 @@ from .snapshots.contents import PartContents
 from .snapshots.parts import Copy, Part, StepDigests
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.sharing import Holders
-from .stale_gradients import describe_stale
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
+from .tensors.checksums import checksums
+from .tensors.device_queue import DeviceQueue
 from .trainings import RankState, Trainings, copy_to_host, fits_in_memory, label_candidates
-from .unsaved_parameters import describe_unsaved
 from .verification.checkpoint_record import CheckpointRecord, read_trace
 from .verification.resume_check import ResumeCheck
 from .verification.verdict import Condition
@@ -228,7 +229,7 @@ class Coordinator:
             self.guard.read({})
             if not on_all_ranks:
                 self.guard.judge_alone(self._step + 1)  # The loop may have been left within a step.
-            with nullcontext() if may_communicate else _torch_compat.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
+            with nullcontext() if may_communicate else torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
                 live = self._capture(locate)
             state = copy_to_host(live)
             check_process_groups(self._queue.device)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit._utils.errors import UsageError
 from reknit.events import UsableSizes
-from reknit.runtime.errors import UsageError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -15,10 +15,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime._torch_compat import default_group_timeout
-from reknit.runtime.errors import UsageError
-from reknit.runtime.torch_features import GROUP_TIMEOUT
+from reknit._compat.torch_features import GROUP_TIMEOUT
+from reknit._compat.torch_internals import default_group_timeout
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import UsageError
 from reknit.worker.process.script_misuse import warn_once
 
 _EXACT_INTEGERS = 2**53  # The ranks all-reduce float64 values.

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from reknit._utils.errors import CheckpointError, StateError, StoreUnreachable, UsageError
 from reknit.checkpoint.chunks import verify_file
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.history_file import change_path, read_changes
@@ -28,9 +29,8 @@ from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, History, HistoryChanged, HistoryChangeRefused, HistoryRequest
-from reknit.run import history
-from reknit.run.history import RecordedChange
-from reknit.runtime.errors import CheckpointError, StateError, StoreUnreachable, UsageError
+from reknit.job.run import history
+from reknit.job.run.history import RecordedChange
 from reknit.worker.process import agent_channel
 
 from .checkpoints.source import CheckpointSource

@@ -15,18 +15,19 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
+from reknit._utils.errors import CheckpointError, StateError, UsageError
+from reknit._utils.formatting import format_names
 from reknit.checkpoint.formats.read_weights import find_groups, read_weights
 from reknit.checkpoint.formats.weight_files import WeightFiles, weight_files
 from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match, strip_wrappers
-from reknit.runtime.errors import CheckpointError, StateError, UsageError
-from reknit.runtime.formatting import format_names
 from reknit.worker.process.object_walker import walk
 
-from . import dtensors, optimizers
-from .capture import identity
 from .checkpoints.lazy import LazyCheckpoint
-from .dtensors import is_dtensor, local
-from .items import Items
+from .declared import optimizers
+from .declared.capture import identity
+from .declared.items import Items
+from .tensors import dtensors
+from .tensors.dtensors import is_dtensor, local
 
 Tensors = Mapping[str, torch.Tensor]
 _Pairs = dict[int, tuple[torch.Tensor, torch.Tensor]]

@@ -7,8 +7,8 @@ import math
 import threading
 from collections.abc import Iterator
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.policy import metric_of
-from reknit.runtime.errors import UsageError
 from reknit.worker.process.metrics import recorder
 
 from .group import Group, report

@@ -9,9 +9,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from reknit._utils.errors import ReknitError
 from reknit.checkpoint.deadline import LISTING_TIMEOUT, in_background
 from reknit.events import LossSpike, LossSpikesChanged
-from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
 from reknit.worker.process.metrics import recorder
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 DEFAULT_MAX_TRAININGS = 32
 """This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of hundreds of epochs."""

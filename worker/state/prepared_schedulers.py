@@ -10,14 +10,13 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
-from reknit.runtime import _accelerate_compat
-
 from . import restorable_sizes
-from .accelerate_items import is_accelerator
 from .accumulation import declared_batch
+from .adapters import _accelerate_compat
+from .adapters.accelerate_items import is_accelerator
+from .declared.items import Items
+from .declared.restore import Restorer
 from .group import Group
-from .items import Items
-from .restore import Restorer
 from .saved import SavedState
 
 _DEPENDS_ON_SIZE = (

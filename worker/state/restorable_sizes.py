@@ -5,9 +5,9 @@ from __future__ import annotations
 from reknit.events import UsableSizes
 from reknit.worker.process import usable_sizes
 
-from . import optimizers
+from .declared import optimizers
+from .declared.items import Items
 from .group import Group
-from .items import Items
 from .saved import SavedState
 from .snapshots.contents import PartContents
 

@@ -16,16 +16,16 @@ import numpy as np
 import torch
 import xxhash
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError, StateError
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, StateError
-from reknit.runtime.large_buffers import Buffer
 
-from . import dtensors, shard_table
-from .blocks import Block, expected_holders
-from .checksums import RunningChecksum
 from .snapshots.parts import Part, is_reshardable, locate, loss_history_of
+from .tensors import dtensors, shard_table
+from .tensors.blocks import Block, expected_holders
+from .tensors.checksums import RunningChecksum
 
 T = TypeVar("T")
 

@@ -16,13 +16,13 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import msgspec
 import torch.distributed as dist
 
+from reknit._utils.errors import CheckpointError
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import LISTING_TIMEOUT
 from reknit.checkpoint.policy import metric_of
 from reknit.config.address import split
 from reknit.config.child_process_env import AgentContext
 from reknit.events import History
-from reknit.runtime.errors import CheckpointError
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints

@@ -6,13 +6,13 @@ import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import WorkerContext
-from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError
 
 from .checkpoints.rank_checkpoints import Checkpoints
+from .declared.items import Items
 from .group import Group
-from .items import Items
 from .restore_order import restore_order
 from .saved import SavedState, Source
 from .snapshots.parts import Copy, Part, choose, complete_snapshots

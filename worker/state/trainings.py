@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 import torch
 
+from reknit._utils.errors import CheckpointError, StateError, UsageError
 from reknit.checkpoint.object_store import storage_path
 from reknit.config.child_process_env import RunContext
-from reknit.runtime.errors import CheckpointError, StateError, UsageError
 
-from .capture import CapturedState
 from .checkpoints.source import CheckpointSource
+from .declared.capture import CapturedState
+from .declared.items import Items
 from .group import Group
-from .items import Items
 from .saved import SavedState, Source
 from .snapshots import staging
 from .snapshots.parts import Part

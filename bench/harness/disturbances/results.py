@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from reknit.runtime.formatting import format_count
+from reknit._utils.formatting import format_count
 
 
 @dataclass(frozen=True)

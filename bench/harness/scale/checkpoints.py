@@ -30,10 +30,10 @@ from msgspec.structs import replace
 from harness.drift import checked_out
 from harness.scale import model
 from harness.scale.cost import Cost
+from reknit._utils import msgpack_codec
 from reknit.checkpoint.chunks import file_size
 from reknit.checkpoint.manifest import MANIFEST, read_manifest, write_manifest
 from reknit.config.child_process_env import Endpoint, RunContext
-from reknit.runtime import msgpack_codec
 from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints import writer
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints

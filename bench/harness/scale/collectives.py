@@ -26,12 +26,12 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch.nn.parallel import DistributedDataParallel
 
+from reknit._utils import memfd
 from reknit.checkpoint.description import StoredTensor
 from reknit.config.child_process_env import Endpoint, RunContext
-from reknit.runtime import memfd
 from reknit.worker.process.agent_channel import Attached
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items
 from reknit.worker.state.numerics.guard import NumericalGuard
 from reknit.worker.state.snapshots import header, sharing
 from reknit.worker.state.snapshots.contents import agree_on_holders

@@ -23,11 +23,11 @@ from harness.offspring import ProcessTracker
 from harness.scale.cost import Cost
 from harness.scale.long_run import HOUR, JOB, MONTH, RANKS_PER_NODE, RUN, LongRun, UnsyncedBroker, store
 from reknit import events as ev
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ENDPOINT, to_env
-from reknit.launcher.control_plane import SERVICES
-from reknit.launcher.job_reader import ACTIVE_RUN, run_service
-from reknit.runtime.errors import ControlPlaneUnreachable
+from reknit.deploy.control_plane import SERVICES
+from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 
 E = TypeVar("E", bound=ev.Event)
 NODES = 8

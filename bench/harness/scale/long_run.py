@@ -13,8 +13,8 @@ from reknit.bus.envelope import encode_event
 from reknit.bus.event_log import MSG_ID
 from reknit.bus.jetstream import parse_reply
 from reknit.config.child_process_env import Endpoint
-from reknit.launcher.embedded_broker import Broker, Credentials
-from reknit.sampling.micro_batch_assignment import split
+from reknit.deploy.embedded_broker import Broker, Credentials
+from reknit.job.sampling.micro_batch_assignment import split
 
 HOUR = 3600
 MONTH = 30 * 24 * HOUR

@@ -5,7 +5,7 @@ from __future__ import annotations
 from harness.scale.cost import Cost
 from harness.scale.restart_traffic import noisy_job
 from harness.scale.synthetic_job import RANKS_PER_NODE, SyntheticJob
-from reknit.launcher.embedded_broker import MAX_PAYLOAD
+from reknit.deploy.embedded_broker import MAX_PAYLOAD
 
 _TRAINING_SECONDS = 2.0
 

@@ -27,6 +27,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from reknit._utils import memfd
 from reknit.checkpoint.chunks import file_size, write_chunk
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.manifest import (
@@ -41,28 +42,27 @@ from reknit.checkpoint.manifest import (
 from reknit.checkpoint.restore import open_verified
 from reknit.checkpoint.tensor_layout import Index
 from reknit.config.child_process_env import Endpoint, RunContext
-from reknit.links.listener import Listener
-from reknit.links.peer_connection import SideServer
-from reknit.runtime import memfd
+from reknit.network.links.listener import Listener
+from reknit.network.links.peer_connection import SideServer
 from reknit.worker.process import agent_channel
-from reknit.worker.ring.training import serialization
-from reknit.worker.ring.training.tracked import Tracked
-from reknit.worker.state import dtensors
-from reknit.worker.state.capture import capture
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.checkpoints.source import CheckpointSource
+from reknit.worker.state.declared.capture import capture
+from reknit.worker.state.declared.items import Items
+from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.group import Group
 from reknit.worker.state.initial_state import initialize
-from reknit.worker.state.items import Items
-from reknit.worker.state.load_history import LoadHistory
-from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState, Source
 from reknit.worker.state.snapshots import transfer
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.file import SnapshotFile
 from reknit.worker.state.snapshots.memory_source import MemorySource
 from reknit.worker.state.snapshots.parts import Copy, Part
-from reknit.worker.state.tensor_bytes import raw
+from reknit.worker.state.tensors import dtensors
+from reknit.worker.state.tensors.load_history import LoadHistory
+from reknit.worker.state.tensors.tensor_bytes import raw
 from reknit.worker.state.verification.restore_check import check_restored
 
 from .cost import Cost

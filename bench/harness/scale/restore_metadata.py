@@ -17,20 +17,20 @@ import numpy as np
 import xxhash
 from msgspec.structs import replace
 
+from reknit._utils import msgpack_codec
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.chunks import HEADER_BYTES, file_size
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, draft_manifest, write_manifest
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.skeleton import SavedOptimizer
-from reknit.runtime import msgpack_codec
-from reknit.runtime.large_buffers import Buffer
-from reknit.worker.state.blocks import Block
 from reknit.worker.state.checkpoints.source import CheckpointSource
 from reknit.worker.state.saved import SavedState, Source
 from reknit.worker.state.snapshots.contents import append_metadata
 from reknit.worker.state.snapshots.file import DATA
 from reknit.worker.state.snapshots.parts import Copy, Part
+from reknit.worker.state.tensors.blocks import Block
 
 from . import model
 from .cost import Cost

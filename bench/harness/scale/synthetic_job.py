@@ -10,17 +10,17 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from reknit import events
+from reknit._utils import msgpack_codec
 from reknit.bus.envelope import decode_event, encode_event
 from reknit.bus.jetstream import StoredMessage
+from reknit.bus.service_runner.reducer_types import Decision, ReducerInput, Tick
 from reknit.events import subscriptions
 from reknit.events.heartbeats import RESTART_MODE_INTERVAL
-from reknit.runtime import msgpack_codec
-from reknit.service_runner.reducer_types import Decision, ReducerInput, Tick
+from reknit.job.status.status import Status
 from reknit.services.membership import decide as membership
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor import decide as monitor
 from reknit.services.monitor.state import View
-from reknit.status.status import Status
 
 RANKS_PER_NODE = 8
 _JOB = "large"

@@ -12,8 +12,8 @@ from typing import Any
 from harness.job import NAME
 from harness.soak.machine import Machine
 from reknit.bus.bus import Bus
-from reknit.launcher import broker_lookup
-from reknit.launcher.embedded_broker import binary
+from reknit.deploy import broker_lookup
+from reknit.deploy.embedded_broker import binary
 from reknit.security import authority
 from reknit.security.key_file import key_path
 

@@ -7,7 +7,7 @@ from harness.soak.cluster import Cluster
 from harness.soak.machine import Machine
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
-from reknit.launcher.rendezvous import derive_credentials
+from reknit.deploy.rendezvous import derive_credentials
 
 _PORT = 29400
 _SECRET = "the soak test's own namespaces"  # noqa: S105

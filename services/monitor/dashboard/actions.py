@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from reknit._utils.errors import MALFORMED, UsageError
 from reknit.events import Event, JobStopRequested
-from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.status import requests
-from reknit.status.status import Status
+from reknit.job.status import requests
+from reknit.job.status.status import Status
 
 FROM_DASHBOARD = "requested on the dashboard"
 MAX_SILENCE = 7 * 86400.0  # Maximum duration of a silence, in seconds.

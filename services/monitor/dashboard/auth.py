@@ -11,11 +11,11 @@ from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reknit._utils import log
+from reknit._utils.errors import UsageError
 from reknit.config.home import Home, write_private
 from reknit.config.settings import MonitorSettings
 from reknit.config.value_types import split_list
-from reknit.runtime import log
-from reknit.runtime.errors import UsageError
 from reknit.security.dashboard_token import TOKEN_FILE
 
 from .access import AccessPolicy

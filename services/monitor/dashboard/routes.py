@@ -28,11 +28,11 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from reknit._utils.errors import ReknitError
+from reknit._utils.worker_log_tail import read_tail, service_of
 from reknit.bus.bus import Bus
 from reknit.config.home import Home
-from reknit.config.worker_log_tail import read_tail, service_of
 from reknit.events import Event
-from reknit.runtime.errors import ReknitError
 from reknit.services.monitor.state import View
 
 from .actions import action_to_event, read

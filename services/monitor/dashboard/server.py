@@ -16,14 +16,14 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from reknit._utils import log
+from reknit._utils.errors import UsageError
 from reknit.config.address import join
 from reknit.config.address_family import family_of, loopback
 from reknit.config.home import write_private
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import MonitorSettings
 from reknit.config.value_types import Port, convert
-from reknit.runtime import log
-from reknit.runtime.errors import UsageError
 from reknit.services.monitor.exporter import MetricsCollector
 
 from .access import AccessPolicy

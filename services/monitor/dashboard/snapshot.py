@@ -7,11 +7,11 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from reknit.job.status.json_report import report
+from reknit.job.status.status import Status
 from reknit.services.monitor.history import Change, History, Run
 from reknit.services.monitor.state import View
 from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
-from reknit.status.json_report import report
-from reknit.status.status import Status
 
 # ---------------------------------------------------------------------------------------------------- The current state
 # Collections (workers, alerts, membership changes) are keyed by name, so that a patch contains only the entries that

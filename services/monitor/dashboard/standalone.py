@@ -14,17 +14,17 @@ import signal
 import sys
 import time
 
+from reknit._utils import log
 from reknit.bus.bus import Bus, Received
+from reknit.bus.service_runner.service import run_process, to_reducer_input
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.events import AnyHeartbeat
-from reknit.runtime import log
-from reknit.service_runner.service import run_process, to_reducer_input
+from reknit.job.status.liveness import with_exited_launchers
+from reknit.job.status.status import Status
 from reknit.services.monitor.exporter import MetricsCollector
 from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
-from reknit.status.liveness import with_exited_launchers
-from reknit.status.status import Status
 
 from .auth import load_policy
 from .routes import Jobs, worker_output

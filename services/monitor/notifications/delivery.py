@@ -12,9 +12,9 @@ from itertools import groupby
 
 import stamina
 
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
 from reknit.config.settings import MonitorSettings
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
 from reknit.services.monitor import user_command
 
 from .formats import FORMATS, Format, format_for, headline, text

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import xxhash
 
-from reknit.runtime.formatting import format_count
-from reknit.status.alerts import AlertGroup, group_alerts
+from reknit._utils.formatting import format_count
+from reknit.job.status.alerts import AlertGroup, group_alerts
 
 from .notification import SEVERITIES, Notification
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from reknit.events import Alert
-from reknit.status.alerts import silenced_until
-from reknit.status.status import Key, Status
+from reknit.job.status.alerts import silenced_until
+from reknit.job.status.status import Key, Status
 
 SEVERITIES = ("info", "warning", "critical")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.services.monitor import user_command
 
 from .provider import ProviderRequest

@@ -19,7 +19,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .provider import ProviderRequest
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.formatting import format_count
 from reknit.bus.bus import Bus
 from reknit.config.settings import MonitorSettings
 from reknit.events import DrainRequested
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ReknitError, UsageError
-from reknit.runtime.formatting import format_count
 
 from .command import Command
 from .kubernetes import Kubernetes

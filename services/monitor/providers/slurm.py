@@ -10,8 +10,8 @@ import os
 import shlex
 from pathlib import Path
 
+from reknit._utils.errors import UsageError
 from reknit.config.resolve import NOT_FOR_NEW_NODES
-from reknit.runtime.errors import UsageError
 from reknit.services.monitor import user_command
 
 from .provider import ProviderRequest

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit._utils.formatting import format_count
 from reknit.checkpoint.policy import CheckpointSchedule
-from reknit.runtime.formatting import format_count
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
 
 from .rule import Rule
 

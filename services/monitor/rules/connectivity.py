@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from reknit.gossip.config import TRAIN
-from reknit.gossip.observers import aggregate_reports, observers
+from reknit.job.status.alerts import AlertType
+from reknit.network.gossip.config import TRAIN
+from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
-from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule

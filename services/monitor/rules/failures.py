@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.exit_status import failure_line
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
-from reknit.status.exit_status import failure_line
 
 from .rule import Rule
 

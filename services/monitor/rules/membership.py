@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.run import sizes
+from reknit.job.run import sizes
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.json_report import describe_sync_progress
+from reknit.job.status.worker_counts import ADD_WORKERS_HINT
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
-from reknit.status.json_report import describe_sync_progress
-from reknit.status.worker_counts import ADD_WORKERS_HINT
 
 from . import remediation
 from .rule import Rule

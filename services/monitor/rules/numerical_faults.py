@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from reknit.run.numerical_faults import describe_report
+from reknit.job.run.numerical_faults import describe_report
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
 
 from .rule import Rule
 

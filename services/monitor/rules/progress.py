@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from reknit.events import WorkerHeartbeat
-from reknit.run.hangs import find_hang
+from reknit.job.run.hangs import find_hang
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
 
 from .rule import Rule
 

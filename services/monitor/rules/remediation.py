@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TypedDict
 
-from reknit.run import sizes
+from reknit.job.run import sizes
 from reknit.services.monitor.alerting import Remedy
 from reknit.services.monitor.state import View
 

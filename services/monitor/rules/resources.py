@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from reknit.runtime.formatting import format_names
+from reknit._utils.formatting import format_names
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, is_exhaustion_imminent
-from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule

@@ -10,12 +10,12 @@ import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
 
+from reknit._utils.formatting import format_names
 from reknit.events import Waits
 from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
-from reknit.runtime.formatting import format_names
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
-from reknit.status.alerts import AlertType
 
 from .rule import Rule
 from .stragglers import median_without

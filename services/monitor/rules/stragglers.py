@@ -9,13 +9,13 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable
 
+from reknit._utils.formatting import format_count
 from reknit.config.labels import speed_of
-from reknit.runtime.formatting import format_count
-from reknit.sampling.micro_batch_assignment import optimal_step_seconds
+from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds
+from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 from reknit.services.monitor.trends import SAMPLE_INTERVAL
-from reknit.status.alerts import AlertType
 
 from . import remediation
 from .rule import Rule

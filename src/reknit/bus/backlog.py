@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from reknit._utils.errors import LogReplaced, ReknitError
 from reknit.events import JobSubmitted
 from reknit.events.settled_attempts import ATTEMPT_KINDS, Cut, find_cut
 from reknit.events.subjects import LEDGER_KIND, PERIODIC_KINDS, STANDING_KINDS, job_and_area, narrow, without
-from reknit.runtime.errors import LogReplaced, ReknitError
 
 from .envelope import Received, decode_event
 from .event_log import EventLog

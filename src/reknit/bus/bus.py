@@ -23,6 +23,8 @@ from typing import Any
 
 from nats.aio.msg import Msg
 
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, UsageError, WireError
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AREAS,
@@ -35,8 +37,6 @@ from reknit.events import (
     kind_of,
 )
 from reknit.events.subjects import LEDGER_KIND, ROOT, heartbeat_subject, job_and_area, narrow, valid_name
-from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, UsageError, WireError
 
 from .backlog import Backlog
 from .connection import Connection, Listener, RequestError

@@ -22,12 +22,12 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
+from reknit._utils.periodic import until_next_period
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, Heartbeat
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
-from reknit.runtime.periodic import until_next_period
 
 from .bus import Bus, Received
 from .follow import LogSubscription

@@ -29,9 +29,9 @@ from nats.aio.client import Client, Server
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
 from ._compat import server_info
 from .key_login import KeyLogin, Refusal, refusal

@@ -6,10 +6,10 @@ import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import UsageError
 from reknit.events import AREAS, Event, kind_of
 from reknit.events.subjects import job_and_area, subject_of, valid_name
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import UsageError
 
 from .event_log import MSG_ID
 from .jetstream import StoredMessage, parse_timestamp

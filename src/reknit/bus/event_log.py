@@ -26,16 +26,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, Unauthorized, UsageError
 from reknit.events.subjects import LIVE, ROOT
-from reknit.runtime import log
-from reknit.runtime.errors import (
-    ControlPlaneUnreachable,
-    LogReplaced,
-    ReknitError,
-    StaleWorld,
-    Unauthorized,
-    UsageError,
-)
 
 from .connection import Connection, RequestError
 from .jetstream import (

@@ -25,9 +25,9 @@ from functools import partial
 
 from nats.aio.msg import Msg
 
+from reknit._utils import log
+from reknit._utils.errors import ReknitError, Unauthorized
 from reknit.events.subjects import LEDGER_KIND, LIVE, ROOT, narrow, root_of
-from reknit.runtime import log
-from reknit.runtime.errors import ReknitError, Unauthorized
 
 from .connection import Connection, Listener, RequestError
 from .event_log import EventLog

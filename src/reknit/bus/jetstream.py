@@ -9,8 +9,8 @@ from typing import Any
 
 from nats.aio.msg import Msg
 
+from reknit._utils.errors import ReknitError, UsageError
 from reknit.events.subjects import LIVE
-from reknit.runtime.errors import ReknitError, UsageError
 
 from .connection import Connection, RequestError
 

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import nats.errors
 from nats.aio.client import Client
 
+from reknit._utils.errors import Unauthorized
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import Unauthorized
 from reknit.security.key_file import BROKER_NAME, broker_context, read_key
 from reknit.security.nats_jwt import ACCOUNT, USER, NKey
 

@@ -21,8 +21,8 @@ from typing import Any
 import psutil
 from nats.aio.msg import Msg
 
-from reknit.runtime import log
-from reknit.runtime.errors import ReknitError
+from reknit._utils import log
+from reknit._utils.errors import ReknitError
 
 from .connection import Connection
 from .request_reply import RequestServer, RequestStats, expects_reply

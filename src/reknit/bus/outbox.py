@@ -7,8 +7,8 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from reknit.runtime import log
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
 
 from .connection import Forbidden
 

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 
 from nats.aio.msg import Msg
 
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit.events.subjects import service_subject
-from reknit.runtime import log
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError
 
 from .connection import Connection, RequestError
 

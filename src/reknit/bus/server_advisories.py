@@ -11,9 +11,9 @@ from typing import Any
 
 from nats.aio.msg import Msg
 
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime import log
-from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 
 from .connection import Connection, connection_id
 from .key_login import KeyLogin

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import xxhash
 
-from reknit.runtime.atomic_file import PAGE, DurableFile
-from reknit.runtime.errors import CheckpointError
+from reknit._utils.atomic_file import PAGE, DurableFile
+from reknit._utils.errors import CheckpointError
 
 from .manifest import INDEX_NUMBER, Manifest, StoredFile, check_file, hash_file, read_manifest
 

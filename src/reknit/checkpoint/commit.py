@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.runtime.atomic_file import sync_directory
-from reknit.runtime.errors import CheckpointError
+from reknit._utils.atomic_file import sync_directory
+from reknit._utils.errors import CheckpointError
 
 from .delete import remove_leftover_files
 from .manifest import (

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from reknit.runtime import log
-from reknit.runtime.background_writer import resolve
-from reknit.runtime.errors import CheckpointError, StoreUnreachable
+from reknit._utils import log
+from reknit._utils.background_writer import resolve
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 
 from .local_cache import list_checkpoints
 from .manifest import Listed

@@ -10,8 +10,8 @@ import contextlib
 import os
 from pathlib import Path
 
-from reknit.runtime.atomic_file import TEMP_SUFFIX, sync_directory
-from reknit.runtime.errors import CheckpointError
+from reknit._utils.atomic_file import TEMP_SUFFIX, sync_directory
+from reknit._utils.errors import CheckpointError
 
 from .manifest import MANIFEST, PIN, is_checkpoint_file, read_manifest
 from .reports import remove_reports

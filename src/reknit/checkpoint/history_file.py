@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.run.history import RecordedChange
-from reknit.runtime.errors import MALFORMED, CheckpointError
+from reknit._utils.errors import MALFORMED, CheckpointError
+from reknit.job.run.history import RecordedChange
 
 from .storage import StoragePath
 

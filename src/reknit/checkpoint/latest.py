@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from reknit.runtime.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
+from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
 
 from .deadline import call_with_retries
 from .lineage import ancestry

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Sequence
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .manifest import Manifest, run_of
 

@@ -24,9 +24,9 @@ from pathlib import Path
 import msgspec
 import xxhash
 
+from reknit._utils.atomic_file import DurableFile, make_directory
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.config.home import Home
-from reknit.runtime.atomic_file import DurableFile, make_directory
-from reknit.runtime.errors import CheckpointError, StoreUnreachable
 
 from .chunks import verify_file
 from .manifest import (

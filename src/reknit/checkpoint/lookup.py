@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from reknit._utils.errors import CheckpointError, UsageError
+from reknit._utils.formatting import format_names
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
-from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.formatting import format_names
 
 from .latest import candidates, read_latest
 from .local_cache import fetch, list_checkpoints

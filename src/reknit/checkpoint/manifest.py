@@ -23,12 +23,12 @@ from pathlib import Path
 import msgspec
 import xxhash
 
+from reknit._utils.atomic_file import DurableFile
+from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.events import Part, Terms
-from reknit.run.history import RecordedChange
-from reknit.run.terms import is_late
-from reknit.runtime.atomic_file import DurableFile
-from reknit.runtime.errors import MALFORMED, CheckpointError, UnsupportedFormat
-from reknit.sampling.sample_order import known_schedule
+from reknit.job.run.history import RecordedChange
+from reknit.job.run.terms import is_late
+from reknit.job.sampling.sample_order import known_schedule
 
 from .history_file import RUN_RECORDS, read_changes
 from .storage import StoragePath, exists, find_unlisted, is_outage

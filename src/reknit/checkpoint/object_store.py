@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from reknit.runtime import log
-from reknit.runtime.errors import StoreUnreachable, UsageError
+from reknit._utils import log
+from reknit._utils.errors import StoreUnreachable, UsageError
 
 from .storage import StoragePath, is_address
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from reknit.runtime import msgpack_codec
+from reknit._utils import msgpack_codec
 
 from .description import LOOPS, Description, StoredTensor
 from .skeleton import FORMAT, SavedTensor, Skeleton

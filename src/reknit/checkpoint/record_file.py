@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from pathlib import Path
 
-from reknit.runtime.atomic_file import DurableFile, make_directory, sync_directory
+from reknit._utils.atomic_file import DurableFile, make_directory, sync_directory
 
 from .object_store import ObjectPath
 from .storage import StoragePath, exists

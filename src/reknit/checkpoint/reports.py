@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.runtime.atomic_file import TEMP_SUFFIX
-from reknit.runtime.errors import MALFORMED, CheckpointError
+from reknit._utils.atomic_file import TEMP_SUFFIX
+from reknit._utils.errors import MALFORMED, CheckpointError
 
 from .manifest import StoredFile
 from .storage import StoragePath

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 import xxhash
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, StateError, WireError, parsing
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError, StateError, WireError, parsing
 
 from .chunks import BLOCK_BYTES
 from .description import Description

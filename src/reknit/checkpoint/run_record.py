@@ -1,4 +1,4 @@
-"""Stores the terms of a job next to its checkpoints. `reknit.run.terms` has the rules.
+"""Stores the terms of a job next to its checkpoints. `reknit.job.run.terms` has the rules.
 
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
@@ -23,11 +23,11 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils.atomic_file import make_directory
+from reknit._utils.errors import CheckpointError
 from reknit.events import JobSubmitted
-from reknit.run import terms
-from reknit.run.resume import RunRecord
-from reknit.runtime.atomic_file import make_directory
-from reknit.runtime.errors import CheckpointError
+from reknit.job.run import terms
+from reknit.job.run.resume import RunRecord
 
 from .delete import has_manifest
 from .history_file import RUN_RECORDS

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import xxhash
 
-from reknit.runtime.atomic_file import TEMP_SUFFIX
+from reknit._utils.atomic_file import TEMP_SUFFIX
 
 from .manifest import MANIFEST
 from .storage import StoragePath, exists

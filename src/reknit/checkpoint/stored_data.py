@@ -10,7 +10,7 @@ from pathlib import Path
 
 import xxhash
 
-from reknit.runtime.errors import CheckpointError
+from reknit._utils.errors import CheckpointError
 
 from .chunks import BLOCK_BYTES, HEADER_BYTES, Chunk, data_size, reading
 from .local_cache import cached_directory, fetch_file

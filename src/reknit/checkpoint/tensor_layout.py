@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, StateError
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError, StateError
 
 ALIGNMENT = 64
 """Byte alignment of each tensor. One cache line is sufficient for every dtype and vector unit."""

@@ -12,11 +12,11 @@ from typing import Annotated, ParamSpec
 
 import typer
 
-from reknit.launcher import output
+from reknit._utils import output
+from reknit._utils.errors import ReknitError
+from reknit._utils.non_utf8_text import pass_through_bytes
+from reknit._utils.startup import import_nats_without_websockets
 from reknit.launcher.os_errors import explain_os_error
-from reknit.runtime.errors import ReknitError
-from reknit.runtime.non_utf8_text import pass_through_bytes
-from reknit.runtime.startup import import_nats_without_websockets
 
 from .help_layout import COMMAND_SECTIONS, SectionedGroup
 

@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils.errors import UsageError
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, about, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
-from reknit.runtime.errors import UsageError
 
 JobFlag = Annotated[
     str | None,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 Address = tuple[str, int]  # Host (without brackets) and port.
 _JOINED = re.compile(r"(?:\[([^\s\[\]]*:[^\s\[\]]*)\]|([^\s\[\]:/@]+)):([0-9]{1,5})")

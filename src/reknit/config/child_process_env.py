@@ -14,9 +14,9 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from reknit._utils.errors import UsageError
+from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.events import GradientDtype, Mode, ReductionMethod
-from reknit.runtime.errors import UsageError
-from reknit.runtime.non_utf8_text import from_json, to_json
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"

@@ -27,10 +27,10 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils.atomic_file import DurableFile
+from reknit._utils.errors import UsageError
+from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.events.subjects import valid_name
-from reknit.runtime.atomic_file import DurableFile
-from reknit.runtime.errors import UsageError
-from reknit.runtime.non_utf8_text import from_json, to_json
 
 from .child_process_env import Endpoint
 

@@ -24,8 +24,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Literal
 
+from reknit._utils.errors import UsageError
 from reknit.events import ListedHost
-from reknit.runtime.errors import UsageError
 
 from . import host_list
 

@@ -10,8 +10,8 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
+from reknit._utils.errors import UsageError
 from reknit.events import ListedHost
-from reknit.runtime.errors import UsageError
 
 from .labels import HOSTNAME
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 MAX_BYTES = 256  # Maximum total size of a node's labels, which must fit in a gossip datagram.
 HOSTNAME = "hostname"  # Set on every node, so that host lists can refer to the node by its host name.

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .settings import BOTH, Settings, about, flag_of, modes_of
 from .value_types import split_list

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
-from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.runtime.formatting import closest_match, did_you_mean
+from reknit._utils.errors import MALFORMED, UsageError
+from reknit._utils.formatting import closest_match, did_you_mean
 
 from .settings import GROUPS, NAMES, Settings, about, env_names, flag_of, get_help_text, masked
 from .value_types import InvalidValueError, convert

@@ -7,7 +7,7 @@ import datetime
 import re
 from typing import Literal
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 EFFICIENCY = 0.8
 HINT = (

@@ -10,7 +10,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 _MAX_SOCKET_PATH = 107  # Maximum length of a socket path in bytes, excluding the terminating NUL.
 _PREFIX = "reknit-"

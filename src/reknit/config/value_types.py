@@ -15,9 +15,9 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
+from reknit._utils.formatting import format_node_counts
 from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
-from reknit.runtime.formatting import format_node_counts
 
 from . import labels, scaling_goal
 from .host_discovery import source_of

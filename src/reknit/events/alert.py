@@ -24,7 +24,7 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     """
     target: str = ""  # The worker or node to remediate. For `scale`, the desired number of workers.
     details: str = ""  # Further lines, such as a Python stack.
-    variant: str = ""  # The form or stage of the condition. See `reknit.status.alerts.AlertType`.
+    variant: str = ""  # The form or stage of the condition. See `reknit.job.status.alerts.AlertType`.
 
     @property
     def incident(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from reknit.runtime.formatting import format_node_counts
+from reknit._utils.formatting import format_node_counts
 
 from .checkpoint import CheckpointCommitted
 from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod

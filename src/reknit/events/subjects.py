@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from . import AREAS, Event, kind_of
 

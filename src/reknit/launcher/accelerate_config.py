@@ -11,12 +11,10 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils import memfd, output
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import exception_line
 from reknit.config.settings import Settings
-from reknit.runtime import memfd
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import exception_line
-
-from . import output
 
 _READER = "reknit.worker.integrations.accelerate_config"
 

@@ -15,19 +15,18 @@ import urllib.request
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
+from reknit._utils import output
+from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.prctl import with_parent_death_signal
 from reknit.config import child_process_env
 from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import Settings
-from reknit.runtime.errors import ControlPlaneUnreachable
-from reknit.runtime.prctl import with_parent_death_signal
+from reknit.deploy.dashboard_url import read_token, with_token
+from reknit.deploy.job_reader import JobReader, open_job
+from reknit.deploy.local_addresses import WILDCARDS, is_loopback
 from reknit.security.dashboard_token import view_token
-
-from . import output
-from .dashboard_url import read_token, with_token
-from .job_reader import JobReader, open_job
-from .local_addresses import WILDCARDS, is_loopback
 
 _STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
 _NOTICE_DELAY = 3.0  # Seconds after which the user is informed that the replay is still running.

@@ -21,13 +21,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
+from reknit._compat import torch_features
+from reknit._utils.errors import ReknitError
 from reknit.config import socket_directory
 from reknit.config.address_family import family_of, loopback
 from reknit.config.home import Home
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import Settings, usable_cores
-from reknit.runtime import torch_features
-from reknit.runtime.errors import ReknitError
 
 _GIB = 2**30
 _SHM = Path("/dev/shm")  # noqa: S108 - only inspected, never written
@@ -127,7 +127,7 @@ def _torch_features() -> list[Finding]:
 
 
 def _nats_server() -> Finding:
-    from .embedded_broker import binary
+    from reknit.deploy.embedded_broker import binary
 
     path = binary()
     result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=10, check=False)
@@ -161,8 +161,7 @@ def _temporary() -> Finding:
 def _broker(nats: str) -> Finding:
     """Check that the broker of the `nats` setting is reachable and can store events."""
     from reknit.bus.bus import Bus
-
-    from .broker_lookup import given
+    from reknit.deploy.broker_lookup import given
 
     async def try_connect() -> str:
         bus = await Bus.connect(given(nats), source="doctor", timeout=4.0)

@@ -7,15 +7,15 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.history_file import read_changes
 from reknit.checkpoint.latest import candidates, rollback_target
 from reknit.checkpoint.manifest import Listed
 from reknit.checkpoint.object_store import storage_path
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
-from reknit.run import history
-from reknit.run.resume import RunRecord
-from reknit.runtime.errors import UsageError
+from reknit.job.run import history
+from reknit.job.run.resume import RunRecord
 
 
 def create_request(

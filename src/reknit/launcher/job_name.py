@@ -14,6 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils import output
+from reknit._utils.errors import ReknitError, RunFailed
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.object_store import storage_path
@@ -21,14 +23,12 @@ from reknit.checkpoint.record_file import write_record
 from reknit.checkpoint.storage import StoragePath
 from reknit.config.home import Home, JobDirectory, ProcessId
 from reknit.config.settings import Settings
-from reknit.run.resume import hash_command
-from reknit.runtime.errors import ReknitError, RunFailed
+from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, name_from
+from reknit.deploy.local_addresses import is_loopback, node_name
+from reknit.job.run.resume import hash_command
 
-from . import output
-from .local_addresses import is_loopback, node_name
 from .requeue import Allocation, Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
 from .run_spec import LaunchSpec
-from .torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from .user_script import Script
 
 

@@ -27,11 +27,26 @@ from typing import Any
 import msgspec
 import psutil
 
+from reknit._utils import output, state_files
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import (
+    MISSING_NODES_EXIT_CODE,
+    ControlPlaneUnreachable,
+    ReknitError,
+    RunFailed,
+    Unauthorized,
+    UsageError,
+)
+from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
-from reknit.config import socket_directory
+from reknit.config import socket_directory, torchrun_flags
 from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
 from reknit.config.modes import restrict_to_mode
 from reknit.config.settings import Settings, usable_cores
+from reknit.deploy import process_supervisor, reduction_servers, rendezvous
+from reknit.deploy.control_plane import ControlPlane
+from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
+from reknit.deploy.local_addresses import route_to
 from reknit.events import (
     AnyHeartbeat,
     CheckpointFailed,
@@ -45,28 +60,15 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.run.exit_code import NodeEnd, exit_code
-from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
-from reknit.run.terms import SUPERSEDED, LeaseState, registration
-from reknit.runtime import state_files
-from reknit.runtime.background_tasks import Tasks
-from reknit.runtime.errors import (
-    MISSING_NODES_EXIT_CODE,
-    ControlPlaneUnreachable,
-    ReknitError,
-    RunFailed,
-    Unauthorized,
-    UsageError,
-)
-from reknit.runtime.telemetry import environment
+from reknit.job.run.exit_code import NodeEnd, exit_code
+from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.job.run.terms import SUPERSEDED, LeaseState, registration
+from reknit.telemetry import environment
 
-from . import accelerate_config, output, process_supervisor, reduction_servers, rendezvous, torchrun_flags
+from . import accelerate_config
 from .command_line import repeat_command
-from .control_plane import ControlPlane
 from .host_list_reporter import HostReader
 from .job_name import JobNamer
-from .job_reader import ACTIVE_RUN, responding_nodes, run_service
-from .local_addresses import route_to
 from .observer import Observer
 from .outcome import (
     RunSummary,
@@ -80,7 +82,6 @@ from .outcome import (
     summarize_outcome,
     verify_ledger,
 )
-from .output import Color, Screen
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
 from .run_spec import (

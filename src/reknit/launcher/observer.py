@@ -6,10 +6,14 @@ import asyncio
 import dataclasses
 import time
 
+from reknit._utils.errors import ReknitError
+from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
 from reknit.bus.connection import Listener
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates
+from reknit.deploy.control_plane import ControlPlane
+from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -26,18 +30,14 @@ from reknit.events import (
     WorkerLeasing,
     WorldChanged,
 )
-from reknit.leases.progress import describe_resumed
-from reknit.report import reducer as report_reducer
-from reknit.report.timeline import Timeline
-from reknit.run.memory import remember
-from reknit.runtime.errors import ReknitError
-from reknit.status.reducer import apply_event, apply_heartbeat
-from reknit.status.status import GONE, Status
+from reknit.job.leases.progress import describe_resumed
+from reknit.job.report import reducer as report_reducer
+from reknit.job.report.timeline import Timeline
+from reknit.job.run.memory import remember
+from reknit.job.status.reducer import apply_event, apply_heartbeat
+from reknit.job.status.status import GONE, Status
 
-from .control_plane import ControlPlane
-from .job_reader import read_timeline
 from .outcome import Failures
-from .output import Screen
 from .progress import (
     MODE_LINES,
     WaitingNotices,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 _HINTS = {
     errno.ENOSPC: "free space on that disk, or set REKNIT_HOME and TMPDIR to a different disk",

@@ -13,6 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple
 
+from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_count, format_duration, format_names
+from reknit._utils.output import Color
 from reknit.bus.bus import Bus
 from reknit.checkpoint.manifest import run_of
 from reknit.events import (
@@ -28,19 +31,15 @@ from reknit.events import (
     WorkerFinished,
     WorkerRefused,
 )
-from reknit.leases.progress import progress_of, summary_lines
-from reknit.ledger.report import Proof
-from reknit.report.summary import summarize
-from reknit.report.text import describe_goodput, upper_bound_caveat
-from reknit.report.timeline import Timeline
-from reknit.run import lifecycle
-from reknit.runtime.errors import ReknitError
-from reknit.runtime.formatting import format_count, format_duration, format_names
-from reknit.status.loss_spikes import advise_rollback, describe_spike, most_important
-from reknit.status.resume_checks import decisive_test, summarize_checks
-from reknit.status.status import CheckpointStatus, Status
-
-from .output import Color
+from reknit.job.leases.progress import progress_of, summary_lines
+from reknit.job.ledger.report import Proof
+from reknit.job.report.summary import summarize
+from reknit.job.report.text import describe_goodput, upper_bound_caveat
+from reknit.job.report.timeline import Timeline
+from reknit.job.run import lifecycle
+from reknit.job.status.loss_spikes import advise_rollback, describe_spike, most_important
+from reknit.job.status.resume_checks import decisive_test, summarize_checks
+from reknit.job.status.status import CheckpointStatus, Status
 
 _MAX_FOLLOW_UPS = 5
 _NEVER_JOINED = (
@@ -204,7 +203,7 @@ async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None])
 
     Returns None if the event log is unreadable or the check takes more than 30 seconds.
     """
-    from reknit.ledger import exactly_once  # Imported here because NumPy would slow down startup.
+    from reknit.job.ledger import exactly_once  # Imported here because NumPy would slow down startup.
 
     try:
         async with asyncio.timeout(30.0):

@@ -20,8 +20,8 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urljoin
 
-from reknit.runtime.background_writer import BackgroundWriter
-from reknit.runtime.errors import MALFORMED, UsageError
+from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.errors import MALFORMED, UsageError
 
 POLL_INTERVAL = 2.0
 """Seconds between polls. Google Cloud gives only 30 seconds of notice."""

@@ -13,14 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from reknit._utils.atomic_file import make_directory
+from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
+from reknit._utils.formatting import format_count
+from reknit._utils.state_files import is_out_of_space
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import PRIVATE, local_directory
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address, is_outage
-from reknit.runtime.atomic_file import make_directory
-from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
-from reknit.runtime.formatting import format_count
-from reknit.runtime.state_files import is_out_of_space
 
 _PROBE = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from reknit._utils.output import Color
 from reknit.checkpoint import manifest
 from reknit.events import (
     Alert,
@@ -17,13 +18,11 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.leases.progress import progress_of, short_summaries
-from reknit.status.json_report import describe_reduction
-from reknit.status.progress import format_collective_rate, format_metric, format_step_time, metrics_of
-from reknit.status.status import GONE, Status, Worker
-from reknit.status.worker_counts import ADD_WORKERS_HINT, describe_group_size, format_worker_counts
-
-from .output import Color
+from reknit.job.leases.progress import progress_of, short_summaries
+from reknit.job.status.json_report import describe_reduction
+from reknit.job.status.progress import format_collective_rate, format_metric, format_step_time, metrics_of
+from reknit.job.status.status import GONE, Status, Worker
+from reknit.job.status.worker_counts import ADD_WORKERS_HINT, describe_group_size, format_worker_counts
 
 _REDUNDANT_ALERTS = frozenset({"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"})
 """Alerts that are not printed, because another message, a traceback or the final summary has the same information."""

@@ -15,8 +15,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from reknit._utils.formatting import format_names
 from reknit.config.home import ProcessId
-from reknit.runtime.formatting import format_names
 
 # Slurm sets these variables for each step, so they do not identify a command.
 _SLURM_PREFIXES = ("SLURM", "SRUN_", "PMI_", "PMIX_")

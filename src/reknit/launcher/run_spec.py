@@ -17,6 +17,8 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils import output
+from reknit._utils.errors import Unauthorized, UsageError
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import is_address
@@ -26,17 +28,16 @@ from reknit.config.home import Home, JobDirectory, read_secret, secret_check, wr
 from reknit.config.host_discovery import Source, source_of
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
+from reknit.config.torchrun_flags import TorchrunConfig
+from reknit.deploy import broker_lookup, process_supervisor
+from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, node_name
+from reknit.deploy.rendezvous import RendezvousRole, derive
 from reknit.events import JobSubmitted
-from reknit.run.lifecycle import scheduler_run_id
-from reknit.runtime.errors import Unauthorized, UsageError
+from reknit.job.run.lifecycle import scheduler_run_id
 from reknit.security.key_file import Key, key_path, read_key
 
-from . import broker_lookup, output, process_supervisor
 from .history_options import create_request
-from .local_addresses import WILDCARDS, check_host, is_loopback, node_name
 from .preflight import check_checkpoint_dir, check_data_dir, count_workers
-from .rendezvous import RendezvousRole, derive
-from .torchrun_flags import TorchrunConfig
 from .user_script import Script
 
 AGENT = "agent"

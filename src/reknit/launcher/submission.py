@@ -14,6 +14,10 @@ from typing import Literal
 
 import msgspec
 
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError, ControlPlaneUnreachable, LogReplaced, StoreUnreachable, UsageError
+from reknit._utils.formatting import format_count
+from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
 from reknit.checkpoint.formats.weight_files import weight_files
@@ -23,19 +27,15 @@ from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Listed
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
+from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
-from reknit.run import history, lifecycle, resume
-from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.run.resume import RunRecord
-from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, LogReplaced, StoreUnreachable, UsageError
-from reknit.runtime.formatting import format_count
-from reknit.sampling.sample_order import schedule_of
-from reknit.status.worker_counts import format_worker_counts
+from reknit.job.run import history, lifecycle, resume
+from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run.resume import RunRecord
+from reknit.job.sampling.sample_order import schedule_of
+from reknit.job.status.worker_counts import format_worker_counts
 
 from . import history_options
-from .job_reader import ACTIVE_RUN, responding_nodes, run_service
-from .output import Screen
 from .preflight import lasting_fault, wait_for_checkpoint_dir
 from .run_spec import LaunchSpec, check_torch_connections
 from .term_lease import next_term

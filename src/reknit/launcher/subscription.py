@@ -8,13 +8,12 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
 from reknit.config.resolve import resolve
+from reknit.deploy.job_reader import open_job
 from reknit.events import STABLE_EVENTS, Event, JobFinished, JobSubmitted, kind_of
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import did_you_mean
-
-from .job_reader import open_job
 
 _STABLE_KINDS = tuple(kind_of(event) for event in STABLE_EVENTS)
 

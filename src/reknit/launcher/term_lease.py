@@ -14,17 +14,17 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from reknit._utils.errors import ReknitError, UsageError
 from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import ProcessId
+from reknit.deploy.control_plane import Notify
+from reknit.deploy.local_addresses import is_loopback
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.run.resume import RunRecord
-from reknit.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, Lease, LeaseState, LeaseWatch
-from reknit.runtime.errors import ReknitError, UsageError
+from reknit.job.run.resume import RunRecord
+from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, Lease, LeaseState, LeaseWatch
 
-from .control_plane import Notify
-from .local_addresses import is_loopback
 from .run_spec import LaunchSpec
 
 _POLL_INTERVAL = 0.5

@@ -12,7 +12,7 @@ import traceback
 import zipfile
 from pathlib import Path
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

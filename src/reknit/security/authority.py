@@ -24,11 +24,11 @@ from typing import Any
 
 import msgspec
 
+from reknit._utils.atomic_file import make_directory
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.config.home import write_private
 from reknit.events.subjects import valid_name
-from reknit.runtime.atomic_file import make_directory
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import did_you_mean
 
 from . import certificates
 from .key_file import ALL_JOBS, BROKER_NAME, CONTROL, DAY, NODE_NAME, Credentials, Key, Role, derive, key_path

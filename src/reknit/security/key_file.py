@@ -16,9 +16,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from reknit.runtime import memfd
-from reknit.runtime.background_writer import BackgroundWriter
-from reknit.runtime.errors import MALFORMED, Unauthorized, UsageError
+from reknit._utils import memfd
+from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
 """The role of a credentials file. The `agent` role also lets the node's workers connect with the worker role."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.launcher.embedded_broker import Broker
+from reknit.deploy.embedded_broker import Broker
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Sandbox
 from support.runs.probes import GATED, events, poll, wait_for_scripts

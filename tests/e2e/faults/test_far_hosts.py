@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.launcher.control_plane import SERVICES
-from reknit.launcher.embedded_broker import binary
+from reknit.deploy.control_plane import SERVICES
+from reknit.deploy.embedded_broker import binary
 from support.agents import until
 from support.clusters import CONFIG
 from support.launchers import Command, Sandbox

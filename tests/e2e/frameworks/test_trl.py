@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.state.batch_plan import BatchPlan
 from support.framework_jobs import preloading, require, run_source, without_reknit
 from support.launcher_comparison import SCRIPTS, reknit_run, run, torchrun

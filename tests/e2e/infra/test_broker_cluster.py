@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from reknit.launcher.control_plane import SERVICES
+from reknit.deploy.control_plane import SERVICES
 from support.agents import until
 from support.clusters import Cluster
 from support.launchers import Command, Sandbox

@@ -17,8 +17,8 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.home import Home
 from reknit.events import Alert
-from reknit.status.reducer import apply_event
-from reknit.status.status import Status, sort_by_severity
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status, sort_by_severity
 from support.agents import until
 from support.launchers import Sandbox
 from support.timeouts import TIMEOUT

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from reknit.runtime import memfd
+from reknit._utils import memfd
 from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
 from support.launcher_comparison import reknit_run, result_line, run, start, torchrun
 from support.launchers import Sandbox

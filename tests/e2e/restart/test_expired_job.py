@@ -10,7 +10,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobExpired
-from reknit.run import expiry
+from reknit.job.run import expiry
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import joined
 from support.launchers import WITH_TORCH, Sandbox

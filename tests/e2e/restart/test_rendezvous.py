@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from reknit.config.home import Home
-from reknit.launcher.rendezvous import locate
-from reknit.launcher.torchrun_flags import Rendezvous
+from reknit.config.torchrun_flags import Rendezvous
+from reknit.deploy.rendezvous import locate
 from support.agents import until
 from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.hosts import Host, Hosts, NoHosts

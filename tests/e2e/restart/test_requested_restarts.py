@@ -23,7 +23,7 @@ for step in reknit.State(model=model, snapshot_every=10).loop(range(1, 2001)):
     model.weight += -step if is_faulty and step > 400 else step
     print(f"completed {step}.")
     if step == 403 and os.path.exists("crash"):
-        raise reknit.runtime.errors.UsageError("crash")
+        raise reknit._utils.errors.UsageError("crash")
     dist.barrier()
     if step >= 800 and not os.path.exists("finish"):
         time.sleep(0.3)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import psutil
 
-from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE
 from support.agents import until
 from support.launchers import Sandbox
 from support.restart_jobs import JOB, RestartJob

@@ -16,8 +16,8 @@ import psutil
 import pytest
 from selenium.webdriver.common.by import By
 
-from reknit.links import peer_authentication
-from reknit.links.peer_authentication import Hello, Refused
+from reknit.network.links import peer_authentication
+from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import transfer
 from support.agents import until

@@ -17,14 +17,14 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from reknit.events import Event, RingBroken, WorldChanged
-from reknit.links import peer_authentication
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello, Refused
-from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
+from reknit.network.links import peer_authentication
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
 from support.agents import until

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
-from reknit.launcher.broker_lookup import given
-from reknit.launcher.embedded_broker import BrokerStore, Credentials
-from reknit.runtime.errors import UsageError
+from reknit.deploy.broker_lookup import given
+from reknit.deploy.embedded_broker import BrokerStore, Credentials
 from support.buses import Broker, PlainServer, joined, numbered
 
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from reknit.bus import outbox
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
@@ -21,8 +23,6 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

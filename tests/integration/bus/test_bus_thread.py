@@ -10,11 +10,11 @@ import time
 
 import pytest
 
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, to_env
 from reknit.events import NodeHeartbeat, WorldChanged
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from support.buses import Broker, numbered, numbers, wait_until
 
 

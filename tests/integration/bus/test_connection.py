@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection, Forbidden, RequestError, shown
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import ControlPlaneUnreachable, Unauthorized
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 from support.proxy import Proxy
 

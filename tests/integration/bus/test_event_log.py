@@ -11,12 +11,12 @@ from contextlib import asynccontextmanager
 import pytest
 from nats.aio.msg import Msg
 
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
 from reknit.bus.connection import Connection, RequestError
 from reknit.bus.event_log import MSG_ID, EventLog
 from reknit.bus.jetstream import StoredMessage, live
 from reknit.config.child_process_env import Endpoint
 from reknit.events import EvaluationFinished
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
 from support.buses import Broker, joined, numbered, until
 from support.proxy import Proxy
 

@@ -15,12 +15,12 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
+from reknit._utils import msgpack_codec
 from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
-from reknit.runtime import msgpack_codec
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 from support.proxy import Proxy
 

@@ -14,8 +14,8 @@ import pytest
 from reknit import events as ev
 from reknit.bus import backlog
 from reknit.bus.bus import Bus, Received
-from reknit.run import expiry, lifecycle
-from reknit.service_runner.service import Decision, ReducerInput, Runner, Service
+from reknit.bus.service_runner.service import Decision, ReducerInput, Runner, Service
+from reknit.job.run import expiry, lifecycle
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import Broker, joined, numbered, until
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, UsageError
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import ControlPlaneUnreachable, LogReplaced, UsageError
 from support.buses import Broker, joined, numbered, numbers, until
 from support.clusters import Cluster
 from support.timeouts import TIMEOUT

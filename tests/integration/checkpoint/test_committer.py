@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.atomic_file import DurableFile
 from reknit.checkpoint.manifest import list_manifests
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
-from reknit.runtime.atomic_file import DurableFile
 from reknit.worker.state.checkpoints import committer as module
 from reknit.worker.state.checkpoints.pending import Stage
 from reknit.worker.state.checkpoints.writer import Uploads

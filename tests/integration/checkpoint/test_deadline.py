@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.deadline import call_with_retries, list_within
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import MANIFEST, list_manifests, read_manifest
-from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from support.checkpoints import JOB, RUN, save
 from support.timeouts import TIMEOUT
 

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.numpy import load_file
 
+from reknit._utils.atomic_file import DurableFile
+from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.chunks import BLOCK_BYTES, HEADER_BYTES, SYNC_BYTES, data_size, file_size, verify
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile
 from reknit.checkpoint.stored_data import StoredData
 from reknit.checkpoint.tensor_layout import chunk_count
-from reknit.runtime.atomic_file import DurableFile
-from reknit.runtime.errors import CheckpointError
 from reknit.worker.state.checkpoints import committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
 from reknit.worker.state.checkpoints.writer import Writer

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import read_latest
@@ -27,7 +28,6 @@ from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import KEPT_CLAIMS, claim
 from reknit.checkpoint.stored_data import StoredData
-from reknit.runtime.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.services.checkpoint import cleanup
 from reknit.services.checkpoint.decide import Catalog
 from support.checkpoints import JOB, RUN, Saver, save, snapshot, write_files

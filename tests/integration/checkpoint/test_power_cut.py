@@ -12,8 +12,8 @@ import pytest
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.restore import latest_state
 from reknit.services.checkpoint import cleanup
-from reknit.worker.ring.training.serialization import load
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.serialization import load
+from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, catalog_after, write_files
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 

@@ -9,6 +9,7 @@ import fsspec
 import msgspec
 import pytest
 
+from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit.checkpoint import run_record
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import candidates
@@ -23,10 +24,9 @@ from reknit.checkpoint.manifest import (
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
+from reknit.job.run.resume import RunRecord, run_to_resume
+from reknit.job.run.terms import Lease, registration
 from reknit.launcher.submission import choose_starting_point
-from reknit.run.resume import RunRecord, run_to_resume
-from reknit.run.terms import Lease, registration
-from reknit.runtime.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 

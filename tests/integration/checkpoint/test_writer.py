@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
+from reknit._utils.atomic_file import DurableFile, make_directory
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.tensor_layout import Index, chunk_count
-from reknit.runtime.atomic_file import DurableFile, make_directory
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot
 
 

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
+from reknit.deploy import local_addresses
+from reknit.deploy.broker_lookup import given
 from reknit.events import JobSubmitted
-from reknit.launcher import local_addresses
-from reknit.launcher.broker_lookup import given
 from reknit.launcher.job_name import random_name
 from reknit.launcher.run_spec import count_node_workers
 from reknit.launcher.submission import size
 from reknit.launcher.user_script import find
-from reknit.runtime.errors import UsageError
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, NodeRun, ProcessId, read_secret, secret_check
-from reknit.runtime.errors import UsageError
 from support.agents import until
 
 HOLD = """

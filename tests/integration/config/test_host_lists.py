@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.config import host_discovery, host_list, labels
 from reknit.config.host_discovery import HostListWatcher, Source, read, source_of
 from reknit.config.host_list import HostIndex, unresolved
 from reknit.events import ListedHost
-from reknit.runtime.errors import UsageError
 
 
 def script(directory: Path, body: str, name: str = "hosts.sh") -> Source:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from reknit.config.child_process_env import Endpoint
-from reknit.launcher.embedded_broker import Broker
+from reknit.deploy.embedded_broker import Broker
 from support.pages import examples, run
 from support.worker_group import WorkerGroup
 

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from reknit.events import RingBroken, WorldChanged
-from reknit.links import connect_neighbors, frames, peer_authentication
-from reknit.links.frames import Header, Kind
-from reknit.links.peer_authentication import Hello
+from reknit.network.links import connect_neighbors, frames, peer_authentication
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.peer_authentication import Hello
 from support.ring.breaks import Scenario, record
 from support.ring.rings import FakeWorker, Rings, wait_until
 

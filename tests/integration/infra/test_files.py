@@ -19,8 +19,8 @@ import yaml
 from reknit.cli.app import application
 from reknit.config.resolve import INTERNAL_ENV, resolve
 from reknit.config.settings import NAMES, NodeSettings, env_names
-from reknit.launcher import broker_lookup
-from reknit.launcher.control_plane import SERVICES
+from reknit.deploy import broker_lookup
+from reknit.deploy.control_plane import SERVICES
 from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import kubernetes
 from support.reference_pages import documented_metrics

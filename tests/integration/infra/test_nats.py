@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import Unauthorized
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
-from reknit.runtime.errors import Unauthorized
 from support.buses import binary, joined, numbered, numbers, until
 
 CONFIG = Path(__file__).parents[3] / "infra" / "nats" / "server.conf"

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
 from reknit.launcher.submission import check_shared_checkpoint_dir
-from reknit.runtime.errors import UsageError
 
 
 def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ import pytest
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
+from reknit.config.torchrun_flags import interpret
 from reknit.launcher.job_name import JobNamer
-from reknit.launcher.torchrun_flags import interpret
 from reknit.launcher.user_script import Script
 
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils import state_files
+from reknit._utils.output import Screen
+from reknit.config import torchrun_flags
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.launcher import torchrun_flags
 from reknit.launcher.launcher import Launch
-from reknit.launcher.output import Screen
 from reknit.launcher.run_spec import ControlPlaneLocation, build_launch_spec
 from reknit.launcher.user_script import find
-from reknit.runtime import state_files
 
 
 def test_launcher_only_warns_when_run_file_cannot_be_written(

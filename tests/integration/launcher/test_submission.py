@@ -10,20 +10,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit._utils.errors import UsageError
+from reknit._utils.output import Screen
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
+from reknit.config.torchrun_flags import interpret
+from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 from reknit.events import AgentJoined, AgentLeft, JobSubmitted
+from reknit.job.run.lifecycle import Participation, RunState
 from reknit.launcher import submission, term_lease
-from reknit.launcher.job_reader import ACTIVE_RUN, run_service
-from reknit.launcher.output import Screen
 from reknit.launcher.run_spec import LaunchSpec, build_launch_spec
 from reknit.launcher.submission import has_live_launcher
-from reknit.launcher.torchrun_flags import interpret
 from reknit.launcher.user_script import Script
-from reknit.run.lifecycle import Participation, RunState
-from reknit.runtime.errors import UsageError
 from support.buses import joined, until
 from support.timeouts import TIMEOUT
 

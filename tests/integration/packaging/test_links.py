@@ -37,7 +37,7 @@ def script(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("launch", ["as a script", "as a module"])
 def test_files_next_to_script_do_not_shadow_reknit(script: Path, launch: str) -> None:
-    names = ["reknit.runtime", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
+    names = ["reknit._utils", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
     how = [str(script)] if launch == "as a script" else ["-m", script.stem]
 
     run = subprocess.run([sys.executable, *how, *names], cwd=script.parent, capture_output=True, text=True, check=False)

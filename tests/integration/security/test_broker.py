@@ -11,9 +11,12 @@ from pathlib import Path
 import pytest
 
 from reknit import events
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
 from reknit.bus.connection import Connection, Forbidden
 from reknit.bus.jetstream import Refused, call
 from reknit.config.child_process_env import Endpoint
+from reknit.deploy.embedded_broker import Broker
 from reknit.events import (
     CheckpointCommitted,
     Event,
@@ -25,9 +28,6 @@ from reknit.events import (
     kind_of,
 )
 from reknit.events.subjects import subject_of
-from reknit.launcher.embedded_broker import Broker
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
 from reknit.security import authority
 from reknit.security.key_file import Key
 from reknit.security.nats_jwt import NKey

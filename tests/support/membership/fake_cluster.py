@@ -11,6 +11,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
+from reknit.bus.service_runner.reducer_types import TraceStart
+from reknit.bus.service_runner.service import Disconnected, Publication, ReducerInput, Tick
 from reknit.events import (
     Event,
     JobFinished,
@@ -22,8 +24,6 @@ from reknit.events import (
     WorldChanged,
     kind_of,
 )
-from reknit.service_runner.reducer_types import TraceStart
-from reknit.service_runner.service import Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import TcpProbe, decide
 from reknit.services.membership.state import MembershipState
 from support.membership.fake_processes import TERMS, FakeProcesses, FakeWorker

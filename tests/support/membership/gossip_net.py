@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from reknit.config.address import Address
-from reknit.gossip.config import TRAIN, LocalNode, Preset
-from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.members import MemberUpdate, Roster, get_shared_roster
-from reknit.gossip.messages import Packet
-from reknit.gossip.protocol import Gossip
+from reknit.network.gossip.config import TRAIN, LocalNode, Preset
+from reknit.network.gossip.dissemination import GossipEvent
+from reknit.network.gossip.members import MemberUpdate, Roster, get_shared_roster
+from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 from support.simulation.network import Network
 

@@ -22,7 +22,7 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective.step_agreement import (
     Committed,
     Plan,

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from reknit._utils.errors import UsageError
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -21,9 +22,8 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
 )
-from reknit.run import lifecycle, resume
-from reknit.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.runtime.errors import UsageError
+from reknit.job.run import lifecycle, resume
+from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process

@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch.nn import functional
 
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from support.promises.workload import ENDLESS, MICRO_BATCH, SAMPLES, SEED, SLOTS, build, digest
 
 

@@ -21,8 +21,8 @@ from collections.abc import Callable, Collection, Sequence
 from types import TracebackType
 from typing import Any, Self
 
-from reknit.links import connect_neighbors, shared_memory
-from reknit.sampling.micro_batch_assignment import covers
+from reknit.job.sampling.micro_batch_assignment import covers
+from reknit.network.links import connect_neighbors, shared_memory
 from support.ring.rings import FakeWorker, Rings
 from support.ring.wires import Break, Message, Wired, Wires
 from support.timeouts import TIMEOUT

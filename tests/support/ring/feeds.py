@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from reknit.events import Member, Range, WorldChanged
-from reknit.links.listener import Listener
+from reknit.network.links.listener import Listener
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 
-from reknit.links.connect_neighbors import accept_previous, connect_next
-from reknit.links.link import Link
-from reknit.links.listener import Listener
-from reknit.links.peer_authentication import Hello
+from reknit.network.links.connect_neighbors import accept_previous, connect_next
+from reknit.network.links.link import Link
+from reknit.network.links.listener import Listener
+from reknit.network.links.peer_authentication import Hello
 
 GENERATION = 5
 

@@ -13,10 +13,10 @@ import random
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+from reknit._utils.errors import ReknitError, StaleGeneration
 from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
-from reknit.reduction.block_sum import SlotSum
-from reknit.runtime.errors import ReknitError, StaleGeneration
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.all_reduce import route
 from reknit.worker.ring.collective.step_agreement import Plan, merge

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
-from reknit.reduction.block_sum import SlotSum
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import group_transport

@@ -23,9 +23,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from reknit._utils import msgpack_codec
 from reknit.events import Member
-from reknit.links import frames
-from reknit.runtime import msgpack_codec
+from reknit.network.links import frames
 from support.ring.rings import FakeWorker
 
 _LENGTH = struct.Struct("<I")

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.utils.data import TensorDataset
 
-from reknit.runtime.atomic_file import DurableFile
+from reknit._utils.atomic_file import DurableFile
 from support.worker.declaration import declare
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from reknit.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import SampleSchedule
 from support.cases import sha
 from support.worker.declaration import declare
 

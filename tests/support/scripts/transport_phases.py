@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from reknit.links.frames import PIECE
+from reknit.network.links.frames import PIECE
 from reknit.worker.ring.collective import group_transport
 from reknit.worker.ring.collective.all_reduce import Reduction, Route
 from reknit.worker.ring.runtime.partial_slot import PartialSlot

@@ -23,7 +23,7 @@ from typing import Any
 import httpx
 import pytest
 
-from reknit.launcher.embedded_broker import binary
+from reknit.deploy.embedded_broker import binary
 from support import background
 from support.agents import until
 from support.clusters import free_ports

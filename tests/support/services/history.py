@@ -24,8 +24,8 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.sampling.micro_batch_assignment import split
-from reknit.sampling.sample_order import schedule_of
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.job.sampling.sample_order import schedule_of
 
 
 def member(worker: str, incarnation: int = 1, role: str = "active", node: str = "") -> Member:

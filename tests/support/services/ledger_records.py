@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from reknit.bus.bus import Received
 from reknit.events import Event, JobFinished, JobSubmitted, Logged, StepsCommitted, Terms
-from reknit.ledger.exactly_once import prove, read
-from reknit.ledger.report import Proof
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.ledger.exactly_once import prove, read
+from reknit.job.ledger.report import Proof
+from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
 TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)  # 5 steps per epoch. The last step has 2 samples.

@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from reknit.bus.service_runner.service import Decision, Publication, ReducerInput, Tick
 from reknit.events import AnyHeartbeat, Event, kind_of
-from reknit.service_runner.service import Decision, Publication, ReducerInput, Tick
 
 S = TypeVar("S")
 

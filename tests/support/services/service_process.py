@@ -13,9 +13,9 @@ import tempfile
 from types import TracebackType
 from typing import Any, Self
 
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
-from reknit.runtime.errors import ControlPlaneUnreachable
 
 
 class ServiceProcess:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from reknit.bus.service_runner.reducer_types import ReducerInput
 from reknit.events import Alert, JobSubmitted, NodeHeartbeat, StepsCommitted, Terms, WorkerHeartbeat
-from reknit.sampling.micro_batch_assignment import split
-from reknit.service_runner.reducer_types import ReducerInput
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.job.status.status import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
-from reknit.status.status import Status
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
 

@@ -17,10 +17,10 @@ from typing import Literal, TypeAlias
 
 from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
-from reknit.gossip.config import TRAIN, Preset
-from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.members import MemberUpdate, Roster, State, get_shared_roster
-from reknit.gossip.messages import Packet
+from reknit.network.gossip.config import TRAIN, Preset
+from reknit.network.gossip.dissemination import GossipEvent
+from reknit.network.gossip.members import MemberUpdate, Roster, State, get_shared_roster
+from reknit.network.gossip.messages import Packet
 from reknit.services.membership.decide import decide
 
 from .clock import Clock

@@ -7,11 +7,11 @@ import itertools
 from typing import Any
 
 from reknit import events
-from reknit.service_runner.reducer_types import Decision, ReducerInput
+from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
-from reknit.status.reducer import apply_event
-from reknit.status.status import Status
 from support.services.reducer_harness import ReducerHarness
 
 

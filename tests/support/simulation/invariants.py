@@ -13,10 +13,10 @@ from __future__ import annotations
 import dataclasses
 import itertools
 
+from reknit._utils import msgpack_codec
+from reknit._utils.formatting import format_names
 from reknit.events import NodeQuarantined, WorldChanged
-from reknit.gossip.dissemination import GossipEvent
-from reknit.runtime import msgpack_codec
-from reknit.runtime.formatting import format_names
+from reknit.network.gossip.dissemination import GossipEvent
 
 from .cluster import Cluster
 from .processes.log_entry import Entry

@@ -14,10 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import reknit
-from reknit.runtime.errors import UsageError
-from reknit.worker.state import module_extras
+from reknit._utils.errors import UsageError
+from reknit.worker.state.tensors import module_extras
 from reknit.worker.state.ddp.bucket_order import BucketOrders
-from reknit.worker.state.items import Items
+from reknit.worker.state.declared.items import Items
 
 STEPS = 6
 dist.init_process_group("gloo")

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from fault_injection import kill_once_at
 import reknit  # reknit
-from reknit.runtime import _deepspeed_compat  # reknit
+from reknit.worker.state.adapters import _deepspeed_compat  # reknit
 
 BF16 = {"bf16": {"enabled": True}}
 # The scale overflows at the start, and again whenever it has grown.

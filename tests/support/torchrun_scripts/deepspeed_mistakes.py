@@ -4,12 +4,12 @@ import pytest
 import torch
 from torch import nn
 import reknit
-from reknit.runtime import _deepspeed_compat
-from reknit.runtime.errors import UsageError
+from reknit.worker.state.adapters import _deepspeed_compat
+from reknit._utils.errors import UsageError
 from reknit.worker.state.api import items_for_ring
-from reknit.worker.state.deepspeed_items import EngineState
+from reknit.worker.state.adapters.deepspeed_items import EngineState
 from reknit.worker.state.initial_state import initialize
-from reknit.worker.state.items import Items
+from reknit.worker.state.declared.items import Items
 
 def build(stage, accumulation=1, outputs=4, **zero):
     model = nn.Linear(4, outputs)

@@ -3,7 +3,7 @@ import copy
 import pytest
 import torch
 import reknit.horovod as hvd
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 hvd.init()
 rank = hvd.rank()

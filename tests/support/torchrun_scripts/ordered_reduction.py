@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.state.ddp.ordered_reduction import OrderedHooks
 
 dist.init_process_group("gloo")

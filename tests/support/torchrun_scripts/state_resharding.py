@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 import reknit
-from reknit.worker.state import blocks, dtensors
+from reknit.worker.state.tensors import blocks, dtensors
 
 
 def save_full_tensors(name):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from reknit._utils.errors import StateError
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.runtime.errors import StateError
-from reknit.worker.ring.training.flat_state import write
-from reknit.worker.ring.training.serialization import Memory, capture
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.flat_state import write
+from reknit.worker.ring.replica.serialization import Memory, capture
+from reknit.worker.ring.replica.tracked import Tracked
 
 
 def describe(tracked: Tracked) -> Layout:

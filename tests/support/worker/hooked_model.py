@@ -12,15 +12,15 @@ import torch
 from torch import nn
 
 from reknit.events import Range
-from reknit.links.link import LinkBroken
-from reknit.reduction.block_sum import Blocks, SlotSum
+from reknit.network.links.link import LinkBroken
+from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
+from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.buffer_pool import BufferPool
-from reknit.worker.ring.training.flat_buffer import FlatLayout
-from reknit.worker.ring.training.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
-from reknit.worker.ring.training.slot_sums import SlotSums
-from reknit.worker.ring.training.tracked import Tracked
 from support.ring.exchange import exchange
 
 WARMUP_SLOTS = STABLE_SLOTS + DRY_RUNS

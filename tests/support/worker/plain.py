@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import default_collate
 
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from support.cases import SEED, hashes, make, step_state
 
 

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.worker.ring.training.serialization import load
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.serialization import load
+from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 
 

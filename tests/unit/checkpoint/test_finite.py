@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from reknit.checkpoint.manifest import read_manifest, write_manifest
-from reknit.worker.ring.training.flat_state import weights_are_finite
+from reknit.worker.ring.replica.flat_state import weights_are_finite
 from support.checkpoints import JOB, Model, latest_verified, save, snapshot
 
 

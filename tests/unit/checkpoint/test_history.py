@@ -8,6 +8,7 @@ from typing import get_type_hints
 import msgspec
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.history_file import change_path
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.lookup import find_listed
@@ -25,17 +26,16 @@ from reknit.events import (
     RunRemembered,
     StepRanges,
 )
+from reknit.job.run import history
+from reknit.job.run.memory import remember
+from reknit.job.run.resume import RunRecord
+from reknit.job.status import requests
+from reknit.job.status.status import CheckpointStatus, Status
 from reknit.launcher.history_options import create_request
 from reknit.launcher.outcome import advise_resubmission, rollback_flags
 from reknit.launcher.submission import choose_starting_point
-from reknit.run import history
-from reknit.run.memory import remember
-from reknit.run.resume import RunRecord
-from reknit.runtime.errors import UsageError
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
-from reknit.status import requests
-from reknit.status.status import CheckpointStatus, Status
 
 SKIPPED = StepRanges.parse("25")
 REQUEST = HistoryRequest(id="first", rollback_to=20, skip_steps=SKIPPED, resume="auto")

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.latest import candidates, read_latest
 from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
 from reknit.events import JobSubmitted
+from reknit.job.run.resume import RunRecord
 from reknit.launcher.submission import choose_starting_point
-from reknit.run.resume import RunRecord
-from reknit.runtime.errors import CheckpointError, UsageError
 
 INDEX = StoredFile(number=-1, bytes=0, hash="", worker="w")
 CHUNKS = (StoredFile(number=0, bytes=0, hash="", worker="w"),)

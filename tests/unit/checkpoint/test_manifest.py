@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.manifest import (
@@ -25,9 +26,8 @@ from reknit.checkpoint.manifest import (
     write_manifest,
 )
 from reknit.checkpoint.restore import latest_state, read_checkpoint
-from reknit.runtime.errors import CheckpointError, UnsupportedFormat
-from reknit.worker.ring.training.serialization import load
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.serialization import load
+from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import xxhash
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.chunks import file_size, write_chunk
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file, write_manifest
 from reknit.checkpoint.part_layout import Slice, StoredPart
 from reknit.checkpoint.restore import read_checkpoint
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError
 
 SHARED = bytes(range(128))
 

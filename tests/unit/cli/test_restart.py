@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.run_record import RunRecords
 from reknit.cli.commands.restart import _check_target
 from reknit.events import JobSubmitted
-from reknit.runtime.errors import UsageError
 
 
 def test_empty_directory_counts_only_if_it_is_that_of_the_run(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reknit.cli import status_lines
 from reknit.events import WorkerStuck
-from reknit.status.json_report import report
+from reknit.job.status.json_report import report
 from support.services.watched import MonitoredJob
 
 

@@ -1,7 +1,7 @@
 """Tests for how long a job waits for a broker that cannot store events."""
 
 from reknit.events import NodeHeartbeat, WorkerHeartbeat
-from reknit.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
 
 
 def worker(committed: int) -> WorkerHeartbeat:

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.config import settings
 from reknit.config.resolve import InvalidSettingError, from_environment, resolve, unknown_env
 from reknit.config.value_types import NodeSpan
-from reknit.runtime.errors import UsageError
 
 
 @pytest.mark.parametrize(

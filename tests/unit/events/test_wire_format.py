@@ -8,10 +8,10 @@ import typing
 import msgspec
 import pytest
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.events import AREAS, STABLE_EVENTS, Event, Heartbeat, kind_of
 from reknit.events.subjects import LEDGER_SUBJECT, STORED_SUBJECTS, job_and_area, subject_of
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
 from support.samples import CORPUS, SAMPLES, STABLE_SAMPLES, name_of
 
 IDS = [name_of(sample) for sample in SAMPLES]

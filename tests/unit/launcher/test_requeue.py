@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from reknit.config.home import ProcessId
+from reknit.config.torchrun_flags import Rendezvous
 from reknit.launcher.job_name import rendezvous_name
 from reknit.launcher.requeue import Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
-from reknit.launcher.torchrun_flags import Rendezvous
 
 
 class SlurmJob:

@@ -8,13 +8,12 @@ from typing import Any
 
 import msgspec
 
-from reknit.config import child_process_env
+from reknit.config import child_process_env, torchrun_flags
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
+from reknit.deploy.process_supervisor import Program
 from reknit.events import JobSubmitted
-from reknit.launcher import torchrun_flags
-from reknit.launcher.process_supervisor import Program
 from reknit.launcher.run_spec import agent_program, build_launch_spec
 from reknit.launcher.user_script import find
 

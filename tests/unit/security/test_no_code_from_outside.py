@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from reknit._utils import msgpack_codec
+from reknit._utils.atomic_file import own_directory
+from reknit._utils.errors import StateError, UsageError, WireError
 from reknit.checkpoint.formats import export, non_tensor_codec
 from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.config.settings import MonitorSettings
-from reknit.runtime import msgpack_codec
-from reknit.runtime.atomic_file import own_directory
-from reknit.runtime.errors import StateError, UsageError, WireError
 from reknit.services.monitor.providers.provision import Provisioner
 from reknit.worker.reduction import flat_layout
 

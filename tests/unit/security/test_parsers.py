@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from reknit.runtime.errors import WireError
-from reknit.runtime.msgpack_codec import pack, unpack
+from reknit._utils.errors import WireError
+from reknit._utils.msgpack_codec import pack, unpack
 from support.parsers import PARSERS, SEEDS
 
 EDGE_VALUES = [None, -1, 1 << 28, 1 << 62, float("inf"), "", "/etc/passwd", b"", [], {}]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -27,7 +28,6 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
 
 from . import exits, health, membership, ranks, registration, resize, saving, shutdown
 from .devices import lease_device

@@ -9,9 +9,9 @@ import signal
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.events import WorkerDying, WorkerExited
-from reknit.runtime.errors import EXTERNAL_EXIT_CODES
-from reknit.status.exit_status import describe_exit_code, signal_name
+from reknit.job.status.exit_status import describe_exit_code, signal_name
 
 from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
 

@@ -2,7 +2,7 @@
 
 The check runs when the node starts, after the node has caused a failure, and periodically for as long as it fails. It
 starts only when the node has idle processes, which means that all previous ranks have released their devices. The
-membership service assigns no ranks to the node in the meantime; see ``services/membership/health.py``.
+membership service assigns no ranks to the node in the meantime; see ``services/membership/restart/health.py``.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from reknit._utils.formatting import format_count
 from reknit.events import (
     NodeQuarantined,
     TargetsSet,
@@ -16,7 +17,6 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.runtime.formatting import format_count
 
 from .shutdown import kill, request_exit, request_exit_all
 from .state import Decision, Report, State, Watch, WorkerRecord, add_worker

@@ -22,7 +22,7 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.status.exit_status import signal_name
+from reknit.job.status.exit_status import signal_name
 
 from . import shutdown
 from .state import Blocked, Connecting, Decision, Exited, Post, RestartRequested, StartRanks, State, WorkerRecord

@@ -1,4 +1,4 @@
-"""The agent's part in a planned resize of restart mode. See ``services/membership/resize_plan.py``.
+"""The agent's part in a planned resize of restart mode. See ``services/membership/restart/resize_plan.py``.
 
 If the script's packages may read the rank, the agent postpones a drain or a new target until all nodes have standbys
 for their future ranks. It postpones nothing after a signal, a failure or an alert.

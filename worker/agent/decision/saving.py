@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked, WorldChanged
-from reknit.run.grace import saver_delay
+from reknit.job.run.grace import saver_delay
 
 from .state import Decision, Report, SaveSnapshot, SnapshotsChanged, State
 

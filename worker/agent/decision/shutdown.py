@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE
+from reknit._utils.formatting import exception_line
 from reknit.events import AgentLeft, JobFinished
-from reknit.runtime.errors import MISSING_NODES_EXIT_CODE
-from reknit.runtime.formatting import exception_line
 
 from . import saving
 from .state import Decision, End, Kill, Post, Report, RequestExit, State, Ticked, WorkerRecord

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .process_group import rank, size
 

@@ -13,9 +13,9 @@ from typing import Any, cast
 import torch
 from torch.utils.data import Sampler
 
-from reknit.runtime.errors import StateError, UsageError
+from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.api import State
-from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.loops.resizability import GlobalPosition
 
 from .collectives import broadcast_object, broadcast_optimizer_state, broadcast_parameters

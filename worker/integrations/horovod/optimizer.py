@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .collectives import Compression, ReduceOp, allreduce_, torch_op
 from .process_group import size

@@ -7,7 +7,7 @@ import os
 import torch
 import torch.distributed as dist
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 
 def init() -> None:

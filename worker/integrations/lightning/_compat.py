@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _RESULTS = "trainer.connectors.logger_connector.result"

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.loops.resizability import Resizable
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from reknit.runtime.errors import StateError
+from reknit._utils.errors import StateError
 
 
 def pack(batch: Any) -> tuple[Any, ...]:

@@ -18,12 +18,12 @@ from typing import Any
 import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
-from reknit.worker.state import random_state
 from reknit.worker.state.api import TrainerHandle
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.held_modules import HeldModules
 from reknit.worker.state.group import report
-from reknit.worker.state.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 

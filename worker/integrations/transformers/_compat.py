@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import transformers
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 _SIGNATURES = {
     "_run_epoch": {

@@ -14,13 +14,13 @@ from accelerate import skip_first_batches
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.process.metrics import log_scalars
-from reknit.worker.state.accelerate_items import unwrap_optimizer
+from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
 from reknit.worker.state.api import State, TrainerHandle
-from reknit.worker.state.held_modules import HeldModules, name_by_class
-from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.declared.held_modules import HeldModules, name_by_class
+from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
 from reknit.worker.state.loops.resizability import Resizable
 

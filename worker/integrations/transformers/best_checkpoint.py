@@ -9,7 +9,7 @@ from typing import Any
 import xxhash
 from transformers.trainer import TRAINER_STATE_NAME
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 _REMEDY = "give each training its own output_dir"
 _claimed: set[Path] = set()

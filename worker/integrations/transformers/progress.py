@@ -9,9 +9,9 @@ import msgspec
 import torch
 from transformers.trainer_callback import ExportableState
 
-from reknit.runtime.errors import UsageError
-from reknit.worker.state.held_modules import name_by_class
-from reknit.worker.state.items import has_state_dict
+from reknit._utils.errors import UsageError
+from reknit.worker.state.declared.held_modules import name_by_class
+from reknit.worker.state.declared.items import has_state_dict
 
 from . import _compat
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 
 def reject_unsupported(trainer: Any) -> None:

@@ -11,10 +11,10 @@ from typing import Any, BinaryIO, cast
 from fsspec import AbstractFileSystem
 from fsspec.core import url_to_fs
 
+from reknit._utils import memfd
+from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
-from reknit.runtime import memfd
-from reknit.runtime.errors import UsageError
 
 from .disk_cache import ANY_RUN, CacheFullError, name_of, write_and_hash
 from .peer_files import Peers, disk_of, rank_nodes

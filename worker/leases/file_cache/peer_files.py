@@ -21,15 +21,15 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from reknit._utils.atomic_file import own_directory
+from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Member
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello
-from reknit.links.peer_connection import SideServer
-from reknit.runtime.atomic_file import own_directory
-from reknit.runtime.background_writer import BackgroundWriter
-from reknit.runtime.errors import ReknitError
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello
+from reknit.network.links.peer_connection import SideServer
 
 from .disk_cache import DiskCache, digest_of_text
 

@@ -6,7 +6,7 @@ import socket
 
 import msgspec
 
-from reknit.runtime import msgpack_codec
+from reknit._utils import msgpack_codec
 
 from .record import Import
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from reknit.runtime._torch_compat import DYNAMO_MODULE
+from reknit._compat.torch_internals import DYNAMO_MODULE
 
 SHARED = (
     "numpy",

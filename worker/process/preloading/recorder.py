@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from reknit.runtime import _torch_compat
+from reknit._compat import torch_internals
 from reknit.worker.process.script_snapshot import is_user_file
 
 from . import channel
@@ -85,7 +85,7 @@ class _ProcessState:
             state = torch.default_generator.get_state()  # No operator may run, because torch.compile may be tracing.
             generators["torch"] = ctypes.string_at(state.data_ptr(), state.numel())
             has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
-            resources = ("process group",) * has_group + _torch_compat.accelerator_use()
+            resources = ("process group",) * has_group + torch_internals.accelerator_use()
         return cls(dict(os.environb), list(sys.path), generators, resources)
 
 

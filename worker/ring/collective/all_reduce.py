@@ -28,13 +28,13 @@ import numpy as np
 import xxhash
 from msgspec.structs import replace
 
+from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import Buffer
 from reknit.events import Range
-from reknit.links.frames import Header, Kind
-from reknit.links.link import Link, LinkBroken
-from reknit.reduction import addition
-from reknit.reduction.block_sum import Blocks, SlotSum, Target
-from reknit.runtime.errors import WireError
-from reknit.runtime.large_buffers import Buffer
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.reduction import addition
+from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.worker.reduction.flat_layout import Chunk, SchemaMismatch, Shape
 
 from . import step_agreement

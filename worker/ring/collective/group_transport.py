@@ -27,17 +27,17 @@ import torch.distributed as dist
 import xxhash
 from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
-from reknit.links.connect_neighbors import MembershipChangedError
-from reknit.links.link import Link, LinkBroken
-from reknit.reduction.block_sum import SlotSum, Target
-from reknit.runtime import _torch_compat, torch_features
-from reknit.runtime.errors import ReknitError, UnsupportedInRingMode, UsageError
-from reknit.runtime.large_buffers import Buffer
+from reknit._compat import torch_features, torch_internals
+from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
+from reknit._utils.large_buffers import Buffer
+from reknit.network.links.connect_neighbors import MembershipChangedError
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.reduction.block_sum import SlotSum, Target
 from reknit.worker.process import accelerator
 from reknit.worker.process.collective_errors import check_backend
 from reknit.worker.reduction.flat_layout import Chunk, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.state.checksums import row_sums
+from reknit.worker.state.tensors.checksums import row_sums
 
 from .all_reduce import Reduction, Route
 from .recovery_collectives import all_gather
@@ -117,7 +117,7 @@ class NcclGroup:
             os.environ.setdefault(name, value)
         kind: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
         options = kind.Options()
-        _torch_compat.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
+        torch_internals.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
         self._backend = kind(store, rank, size, options)
         self._device = device
         self._previous, self._next = (rank - 1) % size, (rank + 1) % size
@@ -126,7 +126,7 @@ class NcclGroup:
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
         """Send tensors to the next worker and receive tensors from the previous one, on the current stream."""
-        _torch_compat.batch_send_recv(self._backend, out, self._next, into, self._previous)()
+        torch_internals.batch_send_recv(self._backend, out, self._next, into, self._previous)()
 
     def abort(self) -> None:
         """Cancel all pending operations and release the group's resources. This may block."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from reknit.links.frames import Header, Kind
-from reknit.links.link import Link, LinkBroken
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import Buffer
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.link import Link, LinkBroken
 from reknit.worker.reduction.flat_layout import Shape
 
 from .step_agreement import Committed

@@ -17,13 +17,13 @@ import numpy as np
 import xxhash
 from msgspec.structs import replace
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import Buffer
 from reknit.events import Range
-from reknit.links.frames import PIECE, Kind
-from reknit.links.link import Link, LinkBroken
-from reknit.reduction.addition import add
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
-from reknit.runtime.large_buffers import Buffer
+from reknit.network.links.frames import PIECE, Kind
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.reduction.addition import add
 from reknit.worker.reduction.exchange import ServerExchange, Transfer
 from reknit.worker.reduction.flat_layout import Chunk
 from reknit.worker.reduction.link_monitor import LinkMonitor

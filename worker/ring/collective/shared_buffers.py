@@ -16,8 +16,8 @@ import weakref
 import msgspec
 import numpy as np
 
-from reknit.runtime import memfd
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils import memfd
+from reknit._utils.large_buffers import Buffer
 
 _ALIGNMENT = 2 << 20  # The size of a huge page.
 

@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.events import Range
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
-from reknit.sampling import micro_batch_assignment
-from reknit.sampling.stream_position import LaneNote
+from reknit.job.sampling import micro_batch_assignment
+from reknit.job.sampling.stream_position import LaneNote
 
 from . import redundant_computation as audit
 from .means import Sums, add, means

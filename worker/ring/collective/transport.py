@@ -18,8 +18,8 @@ from typing import Protocol
 
 import torch
 
-from reknit.runtime.errors import UsageError
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils.errors import UsageError
+from reknit._utils.large_buffers import Buffer
 from reknit.worker.process.accelerator import HOST, common_device
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape

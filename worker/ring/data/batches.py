@@ -11,11 +11,11 @@ import numpy as np
 import torch
 from torch.utils.data import default_collate
 
+from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events import Content
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.drawn_order import EpochOrder
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
-from reknit.sampling.stream_position import LaneNote
+from reknit.job.sampling.drawn_order import EpochOrder
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.process.global_generators import seed_all
 
 from . import dataset_fingerprint

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit.events import Content
-from reknit.sampling.dataset_content import FEW, TIERS, combine
-from reknit.sampling.permutation import shuffled
-from reknit.sampling.sample_order import slot_seed
-from reknit.worker.state import content_digest
+from reknit.job.sampling.dataset_content import FEW, TIERS, combine
+from reknit.job.sampling.permutation import shuffled
+from reknit.job.sampling.sample_order import slot_seed
+from reknit.worker.state.tensors import content_digest
 
 SECONDS = 0.5
 """CPU seconds that a worker spends on the dataset fingerprint. A single slow sample can exceed this."""

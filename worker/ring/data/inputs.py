@@ -6,8 +6,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.sample_order import SampleSchedule
+from reknit._utils.errors import UnsupportedInRingMode, UsageError
+from reknit.job.sampling.sample_order import SampleSchedule
 
 from .batches import Batches, Collate, Draws, length_of
 from .loader import batches_of_loader, custom_collate

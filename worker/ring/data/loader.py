@@ -26,12 +26,12 @@ from torch.utils.data import (
     default_collate,
 )
 
+from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events.common import Order
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
-from reknit.sampling.drawn_order import Batch, EpochOrder, interleave, rebatch, split_batches, split_by_rank
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.drawn_order import Batch, EpochOrder, interleave, rebatch, split_batches, split_by_rank
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.worker.process.global_generators import preserve_rng, seed_all
-from reknit.worker.state import content_digest
+from reknit.worker.state.tensors import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched, length_of
 from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch

@@ -26,8 +26,9 @@ import xxhash
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from reknit.runtime import _stdlib_compat, _torch_compat, log
-from reknit.runtime.prctl import die_with_parent
+from reknit._compat import stdlib_internals, torch_internals
+from reknit._utils import log
+from reknit._utils.prctl import die_with_parent
 from reknit.worker.process.object_walker import walk
 
 from .batches import Fetched
@@ -135,7 +136,7 @@ class LoaderFetch:
                 self._requested.discard(key)
                 raise
             self._requested.discard(tuple(number))
-            failed = isinstance(found[0], _torch_compat.exception_wrapper())
+            failed = isinstance(found[0], torch_internals.exception_wrapper())
             self._prefetched[tuple(number)] = found[0] if failed else Fetched(*found)
         fetched = self._prefetched.pop(key)
         if isinstance(fetched, Fetched):
@@ -150,7 +151,7 @@ class LoaderFetch:
     def close(self) -> None:
         """Stop the loader processes and discard the prefetched batches."""
         iterator, self._iterator = self._iterator, None
-        _torch_compat.stop_loader_processes(self._loader, iterator)
+        torch_internals.stop_loader_processes(self._loader, iterator)
         self._urgent.clear()
         self._requested.clear()
         self._prefetched.clear()
@@ -233,7 +234,7 @@ class _MicroBatchDataset(Dataset[Any]):
         except Exception:
             if info is None:
                 raise
-            return wanted.key, _torch_compat.exception_wrapper()(where=f"in loader process {info.id}")
+            return wanted.key, torch_internals.exception_wrapper()(where=f"in loader process {info.id}")
         return wanted.key, found.batch, found.size, found.size_warning, found.about
 
 
@@ -256,7 +257,7 @@ class ProcessInit:
             threading.Thread(target=_exit_with_worker, name="exit-with-worker", daemon=True).start()
         info = get_worker_info()
         if info is not None:
-            _stdlib_compat.register_reducer(torch.UntypedStorage, _reduce_storage)
+            stdlib_internals.register_reducer(torch.UntypedStorage, _reduce_storage)
             object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
         if self._own is not None:
             self._own(number)
@@ -312,7 +313,7 @@ def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
         found.append(_ByIdentity(value))
         match value:
             case torch.Tensor():
-                found.append(_torch_compat.tensor_version(value))
+                found.append(torch_internals.tensor_version(value))
             case np.ndarray():
                 found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
             case dict() | list() | tuple() | set():

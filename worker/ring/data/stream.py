@@ -27,14 +27,15 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader
 
+from reknit._compat import torch_internals
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import Content
-from reknit.runtime import _torch_compat, msgpack_codec
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError, WireError
-from reknit.sampling import stream_position
-from reknit.sampling.sample_order import SampleSchedule, slot_seed
-from reknit.sampling.stream_position import LaneNote, Position, StreamLayout
+from reknit.job.sampling import stream_position
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.stream_position import LaneNote, Position, StreamLayout
 from reknit.worker.process.global_generators import seed_all
-from reknit.worker.state import content_digest
+from reknit.worker.state.tensors import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched
 from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
@@ -247,7 +248,7 @@ class Partitioner:
         )
         info.dataset = data
         if self._prepare is not None:
-            with _torch_compat.worker_info(info):
+            with torch_internals.worker_info(info):
                 self._prepare(info.part)
         if not own and self.parts > 1:
             data = self._by_node(data, rank=part, world_size=self.parts)
@@ -258,7 +259,7 @@ class Partitioner:
         stateful = data if callable(getattr(data, "load_state_dict", None)) else None
         if state is not None and stateful is not None:
             stateful.load_state_dict(state)
-        with _torch_compat.worker_info(info):
+        with torch_internals.worker_info(info):
             iterator = iter(data)
         if stateful is None and callable(getattr(iterator, "load_state_dict", None)):
             stateful = iterator
@@ -278,7 +279,7 @@ def _by_node(dataset: Any) -> Any:
 
 def _read(iterator: Iterator[Any], info: WorkerInfoProbe | None) -> Iterator[Any]:
     while True:
-        with _torch_compat.worker_info(info):
+        with torch_internals.worker_info(info):
             try:
                 sample = next(iterator)
             except StopIteration:
@@ -333,7 +334,7 @@ class StreamReader:
             return Fetched(None, 0, about=about)
         if self._collate is not None or self._whole:
             # Copy them: the script may modify samples that are needed again.
-            items = _torch_compat.tree_map(_clone, items)
+            items = torch_internals.tree_map(_clone, items)
         if self._whole:
             return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
         return msgspec.structs.replace(self._collated.collated(items), about=about)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from reknit._utils.errors import RefusedByJob, UsageError
 from reknit.events import JobInexact, JobUnverified, Member, WorkerDiverged, WorkerRefused
-from reknit.runtime.errors import RefusedByJob, UsageError
 from reknit.worker.ring.collective import redundant_computation
 from reknit.worker.ring.collective.redundant_computation import Verdict
 

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from reknit._utils.large_buffers import Buffer
 from reknit.events import (
     CheckpointRestored,
     WorldChanged,
 )
-from reknit.reduction.block_sum import SlotSum
-from reknit.run.ring_repair_without_broker import ConfirmedExit
-from reknit.runtime.large_buffers import Buffer
+from reknit.job.run.ring_repair_without_broker import ConfirmedExit
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Plan, SaveActivity, SlotNote, StepDecision
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from reknit._utils.large_buffers import Buffer
 from reknit.events import Event, Member, Range, WorldChanged
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
 
 from .recovery_plan import Report

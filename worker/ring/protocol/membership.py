@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from reknit.events import Member, WorldChanged
-from reknit.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
+from reknit.job.run.ring_repair_without_broker import ConfirmedExit, bypassed_members
 
 from . import instructions as op
 from .config import Config

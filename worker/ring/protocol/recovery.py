@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from reknit._utils.errors import StaleGeneration
 from reknit.events import CheckpointRestored, WorldChanged
-from reknit.runtime.errors import StaleGeneration
 
 from . import events as ev
 from . import instructions as op

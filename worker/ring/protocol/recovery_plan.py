@@ -13,7 +13,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Sequence
 
 from reknit.events import Range
-from reknit.sampling import micro_batch_assignment
+from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests
 

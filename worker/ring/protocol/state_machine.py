@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from reknit._utils.errors import StaleGeneration
 from reknit.events import WorldChanged
-from reknit.runtime.errors import StaleGeneration
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import StepRequests
 

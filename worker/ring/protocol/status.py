@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from reknit.events import Member, Range, WorldChanged
-from reknit.reduction.block_sum import SlotSum
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 
 from .config import Config

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from reknit._utils.errors import StaleGeneration
 from reknit.events import Range
-from reknit.reduction.block_sum import SlotSum
-from reknit.runtime.errors import StaleGeneration
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Plan, SlotNote
 

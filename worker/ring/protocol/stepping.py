@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.reduction.block_sum import SlotSum
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.ring.collective.step_agreement import NEVER, Committed, StepDecision, StepRequests
 
 from . import events as ev

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Committed
 

@@ -13,8 +13,8 @@ import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple, Protocol
 
+from reknit._utils.errors import ReknitError
 from reknit.events import Range
-from reknit.runtime.errors import ReknitError
 from reknit.worker.ring.collective import redundant_computation
 from reknit.worker.ring.collective.redundant_computation import Attempt, Verdict
 from reknit.worker.ring.collective.step_agreement import NEVER, Committed

@@ -6,7 +6,7 @@ import threading
 
 import torch
 
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils.large_buffers import Buffer
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.protocol.tasks import Result

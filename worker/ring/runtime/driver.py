@@ -18,13 +18,13 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, assert_never
 
+from reknit._utils.errors import RefusedByJob
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Terms, WorkerRefused
-from reknit.links.connect_neighbors import MembershipChangedError
-from reknit.runtime.errors import RefusedByJob
-from reknit.runtime.large_buffers import Buffer
-from reknit.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.network.links.connect_neighbors import MembershipChangedError
 from reknit.worker.process.liveness_lock import note_generation, note_step
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape

@@ -7,6 +7,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from reknit import telemetry
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
@@ -18,8 +20,6 @@ from reknit.events import (
     WorkerLeaving,
     WorkerRegistered,
 )
-from reknit.runtime import telemetry
-from reknit.runtime.errors import ControlPlaneUnreachable
 
 from .step_timeline import StepTrace
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import psutil
 
 from reknit.events import WorkerHeartbeat
-from reknit.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.process.metrics import recorder
 
 from .driver import RingDriver

@@ -14,10 +14,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from reknit._utils import msgpack_codec
 from reknit.events import OrderDrawn, StepsCommitted
-from reknit.ledger.committed_steps import coverage_fault
-from reknit.runtime import msgpack_codec
-from reknit.sampling import step_time_histogram
+from reknit.job.ledger.committed_steps import coverage_fault
+from reknit.job.sampling import step_time_histogram
 from reknit.worker.process.metrics import recorder
 from reknit.worker.ring.collective.step_agreement import Committed
 

@@ -16,9 +16,9 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from reknit.links.connect_neighbors import MembershipChangedError
-from reknit.links.link import LinkBroken
-from reknit.reduction.block_sum import SlotSum
+from reknit.network.links.connect_neighbors import MembershipChangedError
+from reknit.network.links.link import LinkBroken
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 
 

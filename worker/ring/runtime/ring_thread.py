@@ -10,18 +10,18 @@ import time
 from collections.abc import Callable
 from typing import Any, assert_never
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ReknitError, WireError
+from reknit._utils.large_buffers import Buffer
 from reknit.events import Range, WorldChanged
-from reknit.links import peer_connection
-from reknit.links.connect_neighbors import MembershipChangedError, Neighbors
-from reknit.links.link import Link, LinkBroken
-from reknit.links.listener import Listener
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_connection import SideServer
-from reknit.reduction.block_sum import Blocks
-from reknit.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import ReknitError, WireError
-from reknit.runtime.large_buffers import Buffer
+from reknit.job.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
+from reknit.network.links import peer_connection
+from reknit.network.links.connect_neighbors import MembershipChangedError, Neighbors
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.links.listener import Listener
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_connection import SideServer
+from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.leases.file_cache.peer_files import FileServer
 from reknit.worker.process import cpu_priority
 from reknit.worker.ring.collective import all_reduce, recovery_collectives

@@ -18,6 +18,9 @@ from typing import Any, NoReturn
 import torch
 import xxhash
 
+from reknit._compat import stdlib_internals
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import policy
@@ -30,16 +33,14 @@ from reknit.events import (
     JobSubmitted,
     WorkerFailed,
 )
-from reknit.runtime import _stdlib_compat, log
-from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.ring.collective.means import Sums, ordered_means
 from reknit.worker.ring.data.batches import Collate, Fetch, length_of
+from reknit.worker.ring.gradients.module_buffers import preserve_buffers_and_rng
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .evaluation_scores import Difference, ScoreTable, WorkSplit, pack, unpack
-from .module_buffers import preserve_buffers_and_rng
 from .step_api import to_sums
 from .step_loop import RunPosition, StepLoop
 
@@ -454,7 +455,7 @@ class HangWatchdog:
 
 def _exit_after_hang(bus: BusThread, driver: RingDriver, step: int, reason: str) -> NoReturn:
     """Print and publish the stack of the training thread, and exit with status 1."""
-    frames = _stdlib_compat.thread_stack(threading.main_thread().ident or 0)
+    frames = stdlib_internals.thread_stack(threading.main_thread().ident or 0)
     stack = "".join(traceback.StackSummary.extract(reversed(frames)).format())
     print(  # noqa: T201
         f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}", file=sys.stderr, flush=True

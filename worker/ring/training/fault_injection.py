@@ -13,13 +13,13 @@ from collections.abc import Iterator
 
 import torch
 
+from reknit._utils import log
 from reknit.events import ChaosRequested
-from reknit.runtime import log
 from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.buffer_pool import host_buffer
 
 from .hooks import StepHook
-from .tracked import Tracked
 
 _MAX_DELAY = 0.002
 """The maximum delay in seconds from the start of a micro-batch to a bit flip, so that it hits the forward pass."""

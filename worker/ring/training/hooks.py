@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 
     from reknit.worker.ring.collective.step_agreement import Committed
     from reknit.worker.ring.data.batches import Batches
+    from reknit.worker.ring.gradients.flat_buffer import StepSummary
     from reknit.worker.ring.protocol.tasks import Result
     from reknit.worker.ring.runtime.driver import RingDriver
     from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 
-    from .flat_buffer import StepSummary
     from .step_api import Step
 
 _NONFINITE_EVENT_INTERVAL = 1.0

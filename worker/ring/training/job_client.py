@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from reknit._utils.errors import RefusedByJob
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
@@ -21,18 +22,17 @@ from reknit.events import (
     heartbeats,
     subscriptions,
 )
-from reknit.runtime.errors import RefusedByJob
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.step_agreement import Plan
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.verification import Diverged
+from reknit.worker.ring.replica.checkpointing import Checkpointer
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 
-from .checkpointing import Checkpointer
 from .fault_injection import FaultInjector
 from .registration import Registration
 

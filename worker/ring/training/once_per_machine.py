@@ -15,11 +15,10 @@ from collections.abc import Iterator
 from io import BufferedRandom
 from pathlib import Path
 
-from reknit.runtime.atomic_file import own_directory
-from reknit.runtime.errors import UsageError
-
-from .module_buffers import preserve_buffers_and_rng
-from .tracked import Tracked
+from reknit._utils.atomic_file import own_directory
+from reknit._utils.errors import UsageError
+from reknit.worker.ring.gradients.module_buffers import preserve_buffers_and_rng
+from reknit.worker.ring.replica.tracked import Tracked
 
 _DONE = b"done"
 

@@ -17,10 +17,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
+from reknit._compat import stdlib_internals
+from reknit._utils import process_title
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleGeneration, UsageError
+from reknit._utils.prctl import die_with_parent
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
-from reknit.runtime import _stdlib_compat, process_title
-from reknit.runtime.errors import ControlPlaneUnreachable, ReknitError, StaleGeneration, UsageError
-from reknit.runtime.prctl import die_with_parent
 from reknit.worker.process import (
     cpu_priority,
     current_session,
@@ -163,13 +164,13 @@ def _exit_like_interpreter(code: int) -> NoReturn:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
     # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
     # the script has not shut down.
-    _run_at_exit(_stdlib_compat.shut_down_threads)
+    _run_at_exit(stdlib_internals.shut_down_threads)
     session = current_session.current()
     if session is not None:
         # The script called `join` without a `with` statement.
         with suppress(ReknitError):
             _flush(session)
-    _run_at_exit(_stdlib_compat.run_exit_functions)
+    _run_at_exit(stdlib_internals.run_exit_functions)
     _run_at_exit(_flush_open_files)
     _run_at_exit(gc.collect)  # This runs the remaining finalizers.
     for stream in (sys.stdout, sys.stderr):

@@ -22,10 +22,9 @@ from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
 from reknit.worker.ring.data import dataset_fingerprint
 from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.module_buffers import preserve_buffers_and_rng
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
-
-from .module_buffers import preserve_buffers_and_rng
-from .tracked import Tracked
 
 
 class Registration:

@@ -10,29 +10,29 @@ from typing import NoReturn
 
 import torch
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import RefusedByJob, StateError
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.events import Range, WorkerCaughtUp
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import RefusedByJob, StateError
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.accumulation import GradientSum
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result, StateCopy
 from reknit.worker.ring.protocol.verification import UPDATE_HINT
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.checkpointing import Checkpointer
+from reknit.worker.ring.replica.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
+from reknit.worker.ring.replica.serialization import differences
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 
-from . import serialization
-from .accumulation import GradientSum
-from .checkpointing import Checkpointer
-from .digest import OptimizerDigest, WeightsDigest
-from .flat_buffer import FlatLayout, StepSummary
 from .restore import Restorer
-from .serializability_check import SerializabilityCheck
-from .serialization import differences
-from .tracked import Tracked
 
 _MAX_DIVERGENCES = 2
 """A worker is evicted when its script has updated the weights differently from its peers this many times."""

@@ -14,6 +14,8 @@ from collections.abc import Callable
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import restore
 from reknit.checkpoint.deadline import list_within
@@ -22,21 +24,18 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import is_outage
 from reknit.events import CheckpointRestored
-from reknit.runtime import log
-from reknit.runtime.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
-from reknit.sampling.sample_order import SampleSchedule, schedule_of
+from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout
 from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
-
-from . import serialization
-from .background_snapshots import BackgroundSnapshots
-from .flat_buffer import FlatLayout
-from .tracked import Tracked
 
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
 _RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.

@@ -14,18 +14,18 @@ from typing import IO, Any, Self, cast
 
 import torch
 
+from reknit._compat import stdlib_internals, torch_features
+from reknit._utils.atomic_file import DurableFile
+from reknit._utils.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.runtime import _stdlib_compat, torch_features
-from reknit.runtime.atomic_file import DurableFile
-from reknit.runtime.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
+from reknit.worker.ring.gradients.accumulation import Accumulation, LrRule
+from reknit.worker.ring.gradients.accumulation_schedule import GradientNoise
 from reknit.worker.state.api import State
 
-from .accumulation import Accumulation, LrRule
-from .accumulation_schedule import GradientNoise
 from .once_per_machine import once
 from .session import ONE_TRAINING_PER_RUN, Session
 from .step_api import Step
@@ -400,7 +400,7 @@ def join(state: State | None = None) -> Ring:
                     step.backward(F.cross_entropy(model(x), y))
                 optimizer.step()
     """
-    if _stdlib_compat.is_importing_parents_script():  # The child would register under the name of its parent.
+    if stdlib_internals.is_importing_parents_script():  # The child would register under the name of its parent.
         raise UsageError(
             "a child process, such as a DataLoader worker, called reknit.join() while it imported the script",
             hint='put the training code under `if __name__ == "__main__":`',

@@ -13,16 +13,16 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.errors import UsageError
+from reknit._compat import torch_internals
+from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import walk
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
+from reknit.worker.ring.replica.serializability_check import is_tracked
+from reknit.worker.ring.replica.tracked import Tracked
 
-from .flat_buffer import FlatLayout, StepSummary
 from .hooks import StepHook
-from .serializability_check import is_tracked
 from .step_api import Step
-from .tracked import Tracked
 
 
 class ScriptChecks(StepHook):
@@ -202,7 +202,7 @@ class ScriptChecks(StepHook):
         self._no_contribution = not summary.weight and not complete_step.metrics  # A script can also train on metrics.
         early = step < script_misuse.EARLY
         self._versions = (
-            [_torch_compat.tensor_version(p) for p in self._flat.parameters] if early or self._no_contribution else []
+            [torch_internals.tensor_version(p) for p in self._flat.parameters] if early or self._no_contribution else []
         )
         if early and summary.loss is not None and all(p.grad is None for p in self._flat.parameters):
             script_misuse.refuse(
@@ -216,7 +216,7 @@ class ScriptChecks(StepHook):
     def after_step(self, step: int) -> None:
         """Report a script error if the step's gradient was not used, or if the weights changed without a gradient."""
         changed = bool(self._versions) and self._versions != [
-            _torch_compat.tensor_version(p) for p in self._flat.parameters
+            torch_internals.tensor_version(p) for p in self._flat.parameters
         ]
         if self._no_contribution:
             if changed:
@@ -278,4 +278,4 @@ def _first_nonzero_gradient(parameters: Iterable[torch.Tensor]) -> torch.Tensor 
 
 
 def _version(gradient: torch.Tensor | None) -> int:
-    return -1 if gradient is None else _torch_compat.tensor_version(gradient)
+    return -1 if gradient is None else torch_internals.tensor_version(gradient)

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator
 
 import torch
 
+from reknit import telemetry
+from reknit._compat import stdlib_internals
+from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.runtime import _stdlib_compat, telemetry
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.current_session import BROKER_TIMEOUT
@@ -28,9 +29,19 @@ from reknit.worker.ring.collective.sliced_transport import SlicedTransport
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.data import random_generators
 from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.accumulation import Accumulation
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout, read_summary
+from reknit.worker.ring.gradients.overlap import BackwardOverlap
+from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.protocol.verification import DataQueries, Diverged
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.background_snapshots import host_copies
+from reknit.worker.ring.replica.checkpointing import Checkpointer
+from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
+from reknit.worker.ring.replica.snapshotter import Snapshotter
+from reknit.worker.ring.replica.tracked import ROUNDS, Merge, Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
@@ -39,26 +50,16 @@ from reknit.worker.ring.runtime.step_timeline import Timeline
 from reknit.worker.state.api import State, items_for_ring
 from reknit.worker.state.snapshots.store import memory_budget
 
-from . import serialization
-from .accumulation import Accumulation
-from .background_snapshots import host_copies
-from .checkpointing import Checkpointer
 from .evaluation import Evaluator
 from .fault_injection import FaultInjector
-from .flat_buffer import FlatLayout, read_summary
 from .hooks import NonFiniteReporter, SampleOrderReporter
 from .job_client import JobClient, JobEventListener
-from .overlap import BackwardOverlap
 from .registration import Registration, has_deterministic_kernels
 from .replica import Replica, ScriptState, StateDigests
 from .restore import Restorer
 from .script_checks import ScriptChecks
-from .serializability_check import SerializabilityCheck
-from .slot_sums import SlotSums
-from .snapshotter import Snapshotter
 from .step_api import Step
 from .step_loop import StepLoop
-from .tracked import ROUNDS, Merge, Tracked
 
 _FLUSH_TIMEOUT = 5.0
 _SCRIPT_SIGNALS = signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM
@@ -354,7 +355,7 @@ class Session:
 
 def _script_handles_signals() -> bool:
     """Return whether a common signal runs Python code that is not reknit's, such as that which raises on Ctrl-C."""
-    return sigterm.has_script_handler() or any(map(_stdlib_compat.signal_handler, _SCRIPT_SIGNALS))
+    return sigterm.has_script_handler() or any(map(stdlib_internals.signal_handler, _SCRIPT_SIGNALS))
 
 
 def _shared_buffers() -> SharedBuffers | None:

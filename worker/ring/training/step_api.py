@@ -16,16 +16,15 @@ from typing import Any, Protocol
 import msgspec
 import torch
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.errors import UsageError
+from reknit._compat import torch_internals
+from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.ring.collective.means import Sums
 from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.flat_buffer import StepSummary
 from reknit.worker.ring.runtime.step_timeline import Timeline
-
-from .flat_buffer import StepSummary
 
 
 class _Loop(Protocol):
@@ -441,7 +440,7 @@ def _is_sum_reduction(loss: torch.Tensor) -> bool:
         node = todo.pop() if todo else None
         if node is None:
             return False
-        if _torch_compat.loss_reduction(node) == _SUM_REDUCTION:
+        if torch_internals.loss_reduction(node) == _SUM_REDUCTION:
             return True
         if type(node).__name__ in {"AddBackward0", "SubBackward0"}:
             todo += [before for before, _ in node.next_functions]

@@ -41,9 +41,9 @@ from typing import Any, Literal, assert_never
 
 import torch
 
+from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events import WorkerFinished
-from reknit.reduction.block_sum import Blocks
-from reknit.runtime.errors import UnsupportedInRingMode, UsageError
+from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
@@ -54,6 +54,10 @@ from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.accumulation import SQUARED_NORM, Accumulation, squared_norm
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.overlap import BackwardOverlap
+from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import (
     Apply,
@@ -74,15 +78,11 @@ from reknit.worker.ring.protocol.tasks import (
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.step_timeline import Timeline
-from reknit.worker.state import content_digest
+from reknit.worker.state.tensors import content_digest
 
-from .accumulation import SQUARED_NORM, Accumulation, squared_norm
-from .flat_buffer import FlatLayout
 from .hooks import StepHook
 from .job_client import JobClient
-from .overlap import BackwardOverlap
 from .replica import Replica
-from .slot_sums import GradientBuffer, SlotSums
 from .step_api import SlotRecorder, Step
 
 _WAKE_BYTES = 8 << 20

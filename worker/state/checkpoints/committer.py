@@ -17,6 +17,10 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils import log
+from reknit._utils.atomic_file import TEMP_SUFFIX, temporary_path
+from reknit._utils.errors import CheckpointError, ReknitError
+from reknit._utils.formatting import format_names
 from reknit.checkpoint.commit import Superseded, commit
 from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest, remove_directory
@@ -30,10 +34,6 @@ from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.storage import StoragePath, exists
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
-from reknit.runtime import log
-from reknit.runtime.atomic_file import TEMP_SUFFIX, temporary_path
-from reknit.runtime.errors import CheckpointError, ReknitError
-from reknit.runtime.formatting import format_names
 from reknit.worker.state import schedule
 
 from .pending import PendingCheckpoint, Stage

@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping
 import numpy as np
 import torch
 
+from reknit._utils.errors import StateError, parsing
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.part_layout import encode_skeleton
 from reknit.checkpoint.skeleton import SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.runtime.errors import StateError, parsing
-from reknit.worker.state import dtensors
-from reknit.worker.state.blocks import Block
+from reknit.worker.state.tensors import dtensors
+from reknit.worker.state.tensors.blocks import Block
 
 ReadRange = Callable[[int, memoryview], None]
 """Fills a buffer with the bytes of a state that start at an offset."""

@@ -7,13 +7,13 @@ from typing import Any
 
 import torch
 
+from reknit._utils.errors import parsing
 from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import decode, leaves, parse_dtype
 from reknit.checkpoint.formats.state_dicts import read_skeleton
 from reknit.checkpoint.manifest import read_manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import StoragePath
-from reknit.runtime.errors import parsing
 from reknit.worker.state.saved import SavedState
 
 from .layout import FlatState

@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
 from reknit.checkpoint.manifest import (
@@ -30,8 +32,6 @@ from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError, StoreUnreachable
 from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
 from reknit.worker.state.group import Group

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.stored_data import StoredData
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import CheckpointError
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.state.snapshots.parts import Part
 
 _READ_BYTES = 16 * 1024 * 1024  # Each read has its own timeout.

@@ -19,13 +19,13 @@ from typing import TypeVar
 
 import xxhash
 
+from reknit._utils.atomic_file import PAGE, DurableFile, make_directory
 from reknit.checkpoint.chunks import SYNC_BYTES, file_size, write_chunk
 from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Index, chunk_span
-from reknit.runtime.atomic_file import PAGE, DurableFile, make_directory
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.state.snapshots.buffers import Snapshot
 

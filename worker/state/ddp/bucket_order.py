@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator, Mapping
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.torch_features import BUCKET_ORDER
-from reknit.worker.state.items import Items
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import BUCKET_ORDER
+from reknit.worker.state.declared.items import Items
 
 from . import bucket_views
 
@@ -67,7 +67,7 @@ class BucketOrders:
     def read(self, *, rebuild: bool = True) -> dict[str, tuple[str, str]]:
         """Return the configuration and the bucket order of each model, by path. Only a rebuild is collective."""
         return {
-            path: (_torch_compat.bucket_configuration(model), order)
+            path: (torch_internals.bucket_configuration(model), order)
             for path, (model, order) in self._orders(rebuild=rebuild).items()
         }
 
@@ -83,7 +83,7 @@ class BucketOrders:
             if early and not model.gradient_as_bucket_view:
                 continue
             configuration, wanted = saved.get(path, (None, _INITIAL))
-            if wanted in (_INITIAL, order) or configuration != _torch_compat.bucket_configuration(model):
+            if wanted in (_INITIAL, order) or configuration != torch_internals.bucket_configuration(model):
                 continue
             if wanted != _HALFWAY and bucket_views.set_order(model, wanted):
                 self._final[model] = wanted
@@ -105,7 +105,7 @@ class BucketOrders:
             if rebuild:
                 # DDP does not reveal the order before it has used it. Its next forward pass would do the same.
                 bucket_views.rebuild(model)
-            if not (order := _torch_compat.bucket_order(model)):
-                return _HALFWAY if _torch_compat.has_traced_static_graph(model) else _INITIAL
+            if not (order := torch_internals.bucket_order(model)):
+                return _HALFWAY if torch_internals.has_traced_static_graph(model) else _INITIAL
             self._final[model] = order
         return self._final[model]

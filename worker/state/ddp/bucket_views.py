@@ -9,14 +9,14 @@ from contextlib import contextmanager
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.runtime import _torch_compat
-from reknit.worker.state.dtensors import is_dtensor
+from reknit._compat import torch_internals
+from reknit.worker.state.tensors.dtensors import is_dtensor
 
 
 def set_order(model: DistributedDataParallel, order: str) -> bool:
     """Call ``set_bucket_order``, and leave views of the new buckets into which the gradients can be restored."""
     with _requesting_views(one for one in _parameters_with_views(model) if one.grad is None):
-        return _torch_compat.set_bucket_order(model, order)
+        return torch_internals.set_bucket_order(model, order)
 
 
 def rebuild(model: DistributedDataParallel) -> None:
@@ -31,7 +31,7 @@ def rebuild(model: DistributedDataParallel) -> None:
         if parameter.grad is not None and _is_part_of_buffer(parameter.grad)
     }
     with _requesting_views(offloaded):
-        _torch_compat.rebuild_buckets(model)
+        torch_internals.rebuild_buckets(model)
     for parameter, view in offloaded.items():
         view.restore(parameter)
 
@@ -62,7 +62,7 @@ def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]
 
 
 def _is_part_of_buffer(grad: torch.Tensor) -> bool:
-    is_view = type(grad) is torch.Tensor and _torch_compat.is_view(grad)
+    is_view = type(grad) is torch.Tensor and torch_internals.is_view(grad)
     return is_view and grad.untyped_storage().nbytes() > grad.nbytes
 
 

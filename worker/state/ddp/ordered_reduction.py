@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from reknit._utils.errors import UsageError
 from reknit.events import ReductionMethod
-from reknit.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from .reduction_servers import RankServers, ServerSum

@@ -13,11 +13,11 @@ from contextlib import suppress
 
 import torch
 
+from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import ReductionSelected
-from reknit.reduction.addition import Dtype
-from reknit.reduction.block_sum import Blocks
-from reknit.runtime.large_buffers import Buffer
+from reknit.network.reduction.addition import Dtype
+from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import agent_channel
 from reknit.worker.reduction.exchange import ServerExchange, Transfer
 from reknit.worker.reduction.flat_layout import Chunk, Section, Shape

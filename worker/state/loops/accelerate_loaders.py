@@ -14,8 +14,8 @@ from typing import Any, Self, TypedDict
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
-from reknit.worker.state import random_state
-from reknit.worker.state.random_state import RandomState
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.random_state import RandomState
 
 from . import skipping
 

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.errors import StateError
-from reknit.runtime.torch_features import LOADER_ITERATOR
-from reknit.worker.state import random_state
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import LOADER_ITERATOR
+from reknit._utils.errors import StateError
+from reknit.worker.state.declared import random_state
 from reknit.worker.state.verification.step_digests import of_value
 from reknit.worker.state.verification.verdict import Condition
 
@@ -21,7 +21,7 @@ from .pipeline_state import Histories, History, Reading, SavedVariable
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
-    from reknit.worker.state.items import Items
+    from reknit.worker.state.declared.items import Items
 
 _MAX_SITES = 16
 _EPOCH_INCREMENTS = (1, 2)  # A loader that starts worker processes calls `iter()` on its sampler twice.
@@ -334,7 +334,7 @@ class DataOrder:
 def _has_running_workers(loader: Any) -> bool:
     if not loader.persistent_workers or LOADER_ITERATOR.problem():
         return False
-    return _torch_compat.persistent_iterator(loader) is not None
+    return torch_internals.persistent_iterator(loader) is not None
 
 
 def _changed_length(saved: list[dict[str, int | None]], current: dict[str, int | None]) -> tuple[int, int] | None:

@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from reknit.worker.state import random_state
-from reknit.worker.state.random_state import RandomState
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.random_state import RandomState
 
 from . import skipping
 from .skipping import Observe, unobserved

@@ -14,19 +14,22 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader
 
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import RNG_TRACKER
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.description import LOOPS
-from reknit.runtime import _torch_compat, msgpack_codec
-from reknit.runtime.errors import StateError, UsageError
-from reknit.runtime.torch_features import RNG_TRACKER
-from reknit.worker.state import dtensors, prepared_schedulers, random_state
+from reknit.worker.state import prepared_schedulers
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.items import Items
-from reknit.worker.state.load_history import LoadHistory
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.items import Items
+from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.options import Options
-from reknit.worker.state.random_state import RandomState
-from reknit.worker.state.restore import Restorer
 from reknit.worker.state.saved import SavedState
+from reknit.worker.state.tensors import dtensors
+from reknit.worker.state.tensors.load_history import LoadHistory
 from reknit.worker.state.verification.restore_check import check_restored
 
 from . import accelerate_loaders, skipping, workload, wrapped_loaders
@@ -645,7 +648,7 @@ class Loops:
         if problem := RNG_TRACKER.problem():
             self.report(f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}")
         else:
-            _torch_compat.create_rng_tracker(meshes[0])
+            torch_internals.create_rng_tracker(meshes[0])
 
     def _find_shared_generators(self) -> None:
         """If the job has grown, find the generators that the script keeps equal on all ranks. This is collective."""
@@ -665,7 +668,7 @@ class Loops:
 
     def _locate(self, *, collective: bool = True) -> tuple[bytes, Any]:
         frames = [loop.frame for loop in self._open]
-        position = Position(frames, random_state.capture(self._device), _torch_compat.has_rng_tracker())
+        position = Position(frames, random_state.capture(self._device), torch_internals.has_rng_tracker())
         active = [None if loop.frame.ended else loop.batches for loop in self._open]
         values = {
             "loaders": [None if batches is None else batches.state_dict() for batches in active],

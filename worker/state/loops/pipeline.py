@@ -21,7 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from reknit.worker.state.items import accessors, is_generator
+from reknit.worker.state.declared.items import accessors, is_generator
 
 from . import skipping
 

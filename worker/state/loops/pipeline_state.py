@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, TypedDict
 
-from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.verification.step_digests import of_value
 
 from .pipeline import Kind, Pipeline, Variable

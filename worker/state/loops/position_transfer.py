@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.state import restorable_sizes
 from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.verification.step_digests import of_value

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from . import skipping
 

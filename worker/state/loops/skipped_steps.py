@@ -7,8 +7,8 @@ from typing import TypedDict
 
 from torch.utils.data import DataLoader
 
+from reknit._utils.errors import UsageError
 from reknit.events import StepRanges
-from reknit.runtime.errors import UsageError
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.verification.verdict import Condition
 

@@ -15,7 +15,7 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from reknit.worker.state.items import has_state_dict
+from reknit.worker.state.declared.items import has_state_dict
 
 _PROGRESS_SECONDS = 10.0
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
+from reknit._utils.errors import UsageError
 from reknit.events import Workload
-from reknit.runtime.errors import UsageError
 
 from .frames import Loop
 from .nested_loops import END, Loops

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.torch_features import LOADER_ITERATOR
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import LOADER_ITERATOR
 
 from . import skipping
 from .loader_iterator import LoaderIterator, LoaderState
@@ -60,7 +60,7 @@ class WorkerLoaders:
         if LOADER_ITERATOR.problem():
             self._warn(loader, f"{LOADER_ITERATOR.name} failed, so {LOADER_ITERATOR.without_it}")
             return None
-        running = _torch_compat.persistent_iterator(loader)
+        running = torch_internals.persistent_iterator(loader)
         if running is None or saved is not None:
             return self._start_workers(loader, saved, observe)
         if not isinstance(running, LoaderIterator) or running not in self._persistent:
@@ -103,5 +103,5 @@ class WorkerLoaders:
             iterator.next_epoch()
 
         # A plain `for batch in loader` must continue with the same workers, and must not draw another seed.
-        _torch_compat.set_persistent_iterator(loader, iterator, next_epoch_outside, iterator.torch_iterator)
+        torch_internals.set_persistent_iterator(loader, iterator, next_epoch_outside, iterator.torch_iterator)
         return iterator

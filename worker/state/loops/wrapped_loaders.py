@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from reknit.runtime import _torch_compat
-from reknit.runtime.torch_features import ITERATOR_SAMPLER
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import ITERATOR_SAMPLER
 
 from . import accelerate_loaders, skipping
 
@@ -70,9 +70,9 @@ def _iterable_of(generator: Any) -> object:
 
 
 def _of_loader_iterator(iterator: object) -> WrappedLoader | None:
-    batches: Any = None if ITERATOR_SAMPLER.problem() else _torch_compat.unstarted_index_sampler(iterator)
+    batches: Any = None if ITERATOR_SAMPLER.problem() else torch_internals.unstarted_index_sampler(iterator)
     sampler: Any = batches.sampler if type(batches) is BatchSampler else None
     if type(sampler) is not DistributedSampler:
         return None
     samples = batches.batch_size * sampler.num_replicas
-    return WrappedLoader(samples, len(batches), hides_workers=_torch_compat.has_workers(iterator))
+    return WrappedLoader(samples, len(batches), hides_workers=torch_internals.has_workers(iterator))

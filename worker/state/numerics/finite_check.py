@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from reknit.checkpoint.description import Description
-from reknit.runtime import _deepspeed_compat
-from reknit.worker.state import deepspeed_items, optimizers
-from reknit.worker.state.dtensors import is_dtensor
-from reknit.worker.state.held_modules import HeldModules
-from reknit.worker.state.items import Items, nested_tensors
+from reknit.worker.state.adapters import _deepspeed_compat, deepspeed_items
+from reknit.worker.state.declared import optimizers
+from reknit.worker.state.declared.held_modules import HeldModules
+from reknit.worker.state.declared.items import Items, nested_tensors
+from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from . import levels, rules
 from .rules import Level

@@ -15,8 +15,8 @@ from reknit.checkpoint.description import Description
 from reknit.events.numerics import FaultKind, FaultOutcome, NumericalFault
 from reknit.worker.process import agent_channel
 from reknit.worker.process.metrics import recorder
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items
 
 from . import rules
 from .finite_check import FiniteCheck

@@ -10,8 +10,8 @@ import torch
 
 from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.state import tensor_bytes
-from reknit.worker.state.dtensors import local
+from reknit.worker.state.tensors import tensor_bytes
+from reknit.worker.state.tensors.dtensors import local
 
 from .rules import Level
 

@@ -9,8 +9,8 @@ import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from reknit.worker.process.metrics import recorder
-from reknit.worker.state.dtensors import is_dtensor
-from reknit.worker.state.items import Items, nested_tensors
+from reknit.worker.state.declared.items import Items, nested_tensors
+from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from . import levels
 from .rules import Evidence, Level

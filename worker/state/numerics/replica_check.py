@@ -10,11 +10,11 @@ import torch.distributed as dist
 import xxhash
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.worker.state.capture import identity
-from reknit.worker.state.checksums import checksums
 from reknit.worker.state.ddp.bucket_order import ddp_models
+from reknit.worker.state.declared.capture import identity
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items
+from reknit.worker.state.tensors.checksums import checksums
 
 from . import levels, rules
 from .rules import Replica

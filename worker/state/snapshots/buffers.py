@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from reknit._utils import log
+from reknit._utils.errors import StateError
+from reknit._utils.large_buffers import anonymous
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.runtime import log
-from reknit.runtime.errors import StateError
-from reknit.runtime.large_buffers import anonymous
 from reknit.worker.process.memory import free_memory
 
 _RESERVE = 64 * 1024 * 1024  # Bytes of memory that must remain free after an allocation.

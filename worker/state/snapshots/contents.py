@@ -9,15 +9,15 @@ import msgspec
 import torch
 import xxhash
 
+from reknit._utils import msgpack_codec
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
-from reknit.runtime import msgpack_codec
-from reknit.runtime.large_buffers import Buffer
-from reknit.worker.state import shard_table
-from reknit.worker.state.capture import CapturedState
-from reknit.worker.state.checksums import checksums, uses_device_checksum
+from reknit.worker.state.declared.capture import CapturedState
 from reknit.worker.state.group import Group
+from reknit.worker.state.tensors import shard_table
+from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum
 
 from . import sharing, staging
 from .file import pinning_device

@@ -18,8 +18,8 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from reknit.runtime import log
-from reknit.runtime.large_buffers import Buffer
+from reknit._utils import log
+from reknit._utils.large_buffers import Buffer
 
 from . import header
 from .parts import Part, StepDigests

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 import xxhash
 
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 
 from .parts import Part
 

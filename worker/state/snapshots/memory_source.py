@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from reknit._utils.errors import CheckpointError, ReknitError
+from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import RunContext
-from reknit.runtime.errors import CheckpointError, ReknitError
-from reknit.runtime.large_buffers import Buffer
 
 from . import transfer
 from .file import DATA

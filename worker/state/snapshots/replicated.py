@@ -12,10 +12,10 @@ from contextlib import suppress
 
 import msgspec
 
+from reknit._utils import memfd, msgpack_codec
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import RunContext
 from reknit.config.labels import LEVELS
-from reknit.runtime import memfd, msgpack_codec
-from reknit.runtime.errors import ReknitError
 from reknit.worker.process import agent_channel
 from reknit.worker.state.group import Group, report
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import RunContext
-from reknit.runtime.errors import ReknitError
 from reknit.worker.state.group import report
 
 from . import transfer

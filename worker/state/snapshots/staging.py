@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 import torch
 
+from reknit._compat import torch_internals
+from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.part_layout import Slice
-from reknit.runtime import _torch_compat
-from reknit.runtime.large_buffers import Buffer
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.state import tensor_bytes
+from reknit.worker.state.tensors import tensor_bytes
 
 _BYTES_PER_CALL = 64 * 1024 * 1024  # CPU tensors are copied in batches, so that the GIL is released only once for each.
 _TEMPORARY_BYTES = 4 * 1024 * 1024  # The part of a tensor that an accelerator makes contiguous at a time.
@@ -69,10 +69,10 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
         sources.append(source)
         size += piece.size
         if size >= _BYTES_PER_CALL:
-            _torch_compat.copy_all(targets, sources)
+            torch_internals.copy_all(targets, sources)
             targets, sources, size = [], [], 0
     if targets:
-        _torch_compat.copy_all(targets, sources)
+        torch_internals.copy_all(targets, sources)
     downloads.wait()
 
 

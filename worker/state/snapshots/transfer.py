@@ -6,12 +6,12 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 
+from reknit._utils import memfd, msgpack_codec
 from reknit.config.child_process_env import RunContext
 from reknit.events import Member
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello
-from reknit.runtime import memfd, msgpack_codec
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello
 
 from .parts import Part
 

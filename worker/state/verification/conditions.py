@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from reknit.run.resume import hash_command
+from reknit.job.run.resume import hash_command
 
 from .verdict import Condition
 

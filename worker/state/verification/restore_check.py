@@ -8,16 +8,16 @@ from typing import Any
 import msgspec
 import torch
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError
 from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError
-from reknit.worker.state.capture import CapturedState, capture
-from reknit.worker.state.checksums import checksums, device_checksums, uses_device_checksum
-from reknit.worker.state.ddp.optional_wrapper import with_saved_names
+from reknit.worker.state.declared.capture import CapturedState, capture
+from reknit.worker.state.declared.items import Items, is_data_source
+from reknit.worker.state.declared.optional_wrapper import with_saved_names
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items, is_data_source
 from reknit.worker.state.saved import SavedState
+from reknit.worker.state.tensors.checksums import checksums, device_checksums, uses_device_checksum
 
 
 class Difference(msgspec.Struct, frozen=True):

@@ -10,13 +10,13 @@ from typing import NoReturn
 import msgspec
 import torch
 
+from reknit._utils.errors import StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
-from reknit.run.resume_test_plan import ResumeTestPlan, most_advanced
-from reknit.runtime.errors import StateError
+from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
 from reknit.worker.process import agent_channel
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import Items
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.snapshots.parts import StepDigests
 

@@ -9,13 +9,13 @@ import torch
 import xxhash
 
 from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
-from reknit.worker.state import random_state
-from reknit.worker.state.checksums import checksums
-from reknit.worker.state.dtensors import local
-from reknit.worker.state.items import Items
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.numerics import levels
 from reknit.worker.state.numerics.rules import Level
 from reknit.worker.state.snapshots.parts import NAN_MARK, StepDigests
+from reknit.worker.state.tensors.checksums import checksums
+from reknit.worker.state.tensors.dtensors import local
 
 _MAX_NESTING = 8
 

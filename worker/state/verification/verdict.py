@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit._utils.formatting import format_count
 from reknit.events import ResumeVerdict
-from reknit.runtime.formatting import format_count
 from reknit.worker.state.snapshots.parts import StepDigests
 
 Trace = Mapping[int, StepDigests]

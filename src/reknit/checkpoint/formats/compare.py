@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 from .state_dicts import ABOUT, MODEL, find_model
 from .weight_names import COMMON_KEYS, unwrap_names

@@ -15,9 +15,9 @@ from typing import Any, Literal, get_args
 import torch
 from safetensors.torch import save_file
 
+from reknit._utils.atomic_file import TEMP_SUFFIX, make_directory
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.restore import Restored, read_checkpoint
-from reknit.runtime.atomic_file import TEMP_SUFFIX, make_directory
-from reknit.runtime.errors import UsageError
 
 from .state_dicts import MODEL, find_model, module_entries, read_skeleton, state_dicts
 from .weight_names import unwrap_names

@@ -9,14 +9,14 @@ from typing import Any
 import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-from reknit.runtime import _torch_compat
+from reknit._compat import torch_internals
 
 _cache: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 def is_parallel(module: torch.nn.Module) -> bool:
     """Return whether the module is wrapped in DDP or DataParallel, which prefix its parameter names with `module.`."""
-    return isinstance(_torch_compat.uncompiled(module), DistributedDataParallel | DataParallel)
+    return isinstance(torch_internals.uncompiled(module), DistributedDataParallel | DataParallel)
 
 
 def config_files(module: torch.nn.Module) -> dict[str, str]:
@@ -34,7 +34,7 @@ def config_files(module: torch.nn.Module) -> dict[str, str]:
 
 
 def _config_files(module: torch.nn.Module) -> dict[str, str]:
-    model: Any = _torch_compat.uncompiled(module)
+    model: Any = torch_internals.uncompiled(module)
     model = model.module if is_parallel(model) else model
     kinds = {kind.__name__ for kind in type(model).__mro__}  # Avoids importing transformers.
     if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):

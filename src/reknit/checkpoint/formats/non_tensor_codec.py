@@ -25,9 +25,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from reknit._compat import torch_internals
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
-from reknit.runtime import _torch_compat, msgpack_codec
-from reknit.runtime.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 
 _MAX_DEPTH = 60  # Each level uses five Python frames, and the recursion limit must leave room for the caller.
 _FACTORIES: dict[str, Any] = {
@@ -97,7 +98,7 @@ def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
     """Return whether the elements of a tensor subclass are its entire state, unlike in a sharded tensor."""
     if type(tensor) is type(torch.empty(0, device=tensor.device)):
         return True  # All tensors on this device have this type.
-    return not _torch_compat.has_custom_storage(tensor)
+    return not torch_internals.has_custom_storage(tensor)
 
 
 class Encoder:
@@ -161,7 +162,7 @@ class Encoder:
             # Sort, because set order differs between processes and all workers must produce the same encoding.
             return ["s" if kind is set else "f", *sorted(self._items(value, path), key=msgpack_codec.pack)]
         if kind is collections.OrderedDict:
-            metadata = _torch_compat.state_dict_metadata(value)
+            metadata = torch_internals.state_dict_metadata(value)
             return ["o", self.encode(metadata, f"{path}._metadata"), *self._pairs(value, path)]
         if kind is collections.Counter:
             return ["c", *self._pairs(value, path)]
@@ -256,7 +257,7 @@ def _decode_pairs(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> lis
 def _decode_ordered(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
     ordered: Any = collections.OrderedDict(_decode_pairs(rest[1:], tensor))
     if rest[0] is not None:
-        _torch_compat.set_state_dict_metadata(ordered, decode(rest[0], tensor))
+        torch_internals.set_state_dict_metadata(ordered, decode(rest[0], tensor))
     return ordered
 
 

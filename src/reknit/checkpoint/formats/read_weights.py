@@ -12,10 +12,10 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from reknit._compat.torch_internals import DCP_METADATA_GLOBALS
+from reknit._utils.errors import MALFORMED, UsageError
 from reknit.checkpoint.local_cache import fetch
 from reknit.checkpoint.restore import read_checkpoint
-from reknit.runtime._torch_compat import DCP_METADATA_GLOBALS
-from reknit.runtime.errors import MALFORMED, UsageError
 
 from .state_dicts import module_entries, state_dicts
 from .weight_files import WeightFiles

@@ -9,12 +9,12 @@ from typing import Any
 
 import torch
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError, UsageError, WireError, parsing
 from reknit.checkpoint.lookup import find, latest_job
 from reknit.checkpoint.restore import Restored, read_checkpoint
 from reknit.checkpoint.skeleton import FORMAT, SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError, UsageError, WireError, parsing
 
 from .non_tensor_codec import decode, leaves, parse_dtype, tensor_index
 from .weight_names import COUNT, strip_wrappers

@@ -9,11 +9,11 @@ from typing import Literal
 
 import xxhash
 
+from reknit._utils.errors import MALFORMED, UsageError
+from reknit._utils.formatting import format_names
 from reknit.checkpoint.lookup import find_listed, latest_job
 from reknit.checkpoint.manifest import MANIFEST, hash_file
 from reknit.checkpoint.storage import StoragePath, is_address
-from reknit.runtime.errors import MALFORMED, UsageError
-from reknit.runtime.formatting import format_names
 
 Form = Literal["reknit", "safetensors", "torch", "dcp"]
 _HINT = "supported sources are .safetensors and .pt files, Hugging Face and DCP directories, and reknit checkpoints"

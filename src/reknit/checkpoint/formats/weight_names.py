@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Mapping
 
-from reknit.runtime._torch_compat import WRAPPER_PREFIXES
+from reknit._compat.torch_internals import WRAPPER_PREFIXES
 
 _MODULE_PREFIX = "module."  # Added by DistributedDataParallel, DataParallel and AveragedModel.
 COUNT = "n_averaged"  # The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.

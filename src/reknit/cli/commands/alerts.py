@@ -8,18 +8,18 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils import output
 from reknit.bus.bus import Received
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration
+from reknit.deploy.job_reader import JobReader, open_job, read_job
 from reknit.events import Alert
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_job, read_job
-from reknit.status import requests
-from reknit.status.alerts import silenced_until
-from reknit.status.reducer import apply_event
-from reknit.status.status import Status
+from reknit.job.status import requests
+from reknit.job.status.alerts import silenced_until
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status
 
 from .events import for_each_event, row_of
 

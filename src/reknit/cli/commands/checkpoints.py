@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 import typer
 
+from reknit._utils import output
+from reknit._utils.atomic_file import sync_directory
+from reknit._utils.errors import CheckpointError, UsageError
+from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
@@ -26,13 +30,9 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
+from reknit.deploy.job_reader import local_job_directory, needs_broker_lookup, open_active_job, open_job
 from reknit.events import JobSubmitted
-from reknit.launcher import output
-from reknit.launcher.job_reader import local_job_directory, needs_broker_lookup, open_active_job, open_job
-from reknit.runtime.atomic_file import sync_directory
-from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.runtime.formatting import format_bytes, format_count, format_names
-from reknit.status import requests
+from reknit.job.status import requests
 
 if TYPE_CHECKING:
     from reknit.checkpoint.formats.compare import Difference

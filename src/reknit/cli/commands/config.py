@@ -7,11 +7,11 @@ from typing import Any
 
 import typer
 
+from reknit._utils import output
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import env_names, masked, modes_of
-from reknit.launcher import output
 
 group = typer.Typer(no_args_is_help=True, help="Show the settings and where they come from.", rich_markup_mode=None)
 app.add_typer(group, name="config")

@@ -7,15 +7,15 @@ from typing import Annotated, Literal, cast
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import OptionalIndex
+from reknit.deploy.job_reader import open_active_job
 from reknit.events import ChaosRequested
-from reknit.launcher import output
-from reknit.launcher.job_reader import open_active_job
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import did_you_mean
 
 _TARGETS = ("weights", "moments", "result")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit._utils import output
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.launcher import output
 from reknit.launcher.doctor import check_machine
 
 

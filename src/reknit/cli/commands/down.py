@@ -10,7 +10,7 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.value_types import NonNegativeFloat
-from reknit.launcher import shared_control_plane
+from reknit.deploy import shared_control_plane
 
 GRACE = 15.0
 

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
+from reknit._utils import output
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
-from reknit.launcher import output
-from reknit.launcher.job_reader import open_active_job
-from reknit.status import requests
+from reknit.deploy.job_reader import open_active_job
+from reknit.job.status import requests
 
 
 @app.command()

@@ -10,16 +10,16 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
+from reknit.deploy.job_reader import JobReader, open_job
 from reknit.events import AREAS, Event, JobFinished, kind_of
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_job
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import did_you_mean
 
 _MAX_FIELD_LENGTH = 120
 Show = Callable[[Received], None]

@@ -8,16 +8,16 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
+from reknit.deploy.job_reader import JobReader, read_job
 from reknit.events import Range
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, read_job
-from reknit.ledger import exactly_once
-from reknit.ledger.committed_steps import StepHistory
-from reknit.ledger.sample_lookup import SampleUse, find_uses
-from reknit.runtime.errors import UsageError
+from reknit.job.ledger import exactly_once
+from reknit.job.ledger.committed_steps import StepHistory
+from reknit.job.ledger.sample_lookup import SampleUse, find_uses
 
 group = typer.Typer(no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None)
 app.add_typer(group, name="ledger")

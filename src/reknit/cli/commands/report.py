@@ -6,15 +6,15 @@ import textwrap
 import time
 from typing import Any
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import format_count, format_duration
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, read_job, read_timeline, with_heartbeats
-from reknit.report.summary import summarize
-from reknit.report.text import explain_goodput
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import format_count, format_duration
-from reknit.status.liveness import displayed_state
+from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
+from reknit.job.report.summary import summarize
+from reknit.job.report.text import explain_goodput
+from reknit.job.status.liveness import displayed_state
 
 _LISTED_INCIDENTS = 20
 _LEAST_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.

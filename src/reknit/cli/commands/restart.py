@@ -9,6 +9,8 @@ from typing import Annotated
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates, rollback_target
 from reknit.checkpoint.run_record import RunRecords
@@ -16,6 +18,7 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings, get_help_text
 from reknit.config.value_types import NonNegativeFloat, PositiveInt, Steps
+from reknit.deploy.job_reader import open_active_job
 from reknit.events import (
     Event,
     HistoryChanged,
@@ -26,13 +29,10 @@ from reknit.events import (
     JobSubmitted,
     WorldChanged,
 )
-from reknit.launcher import output
+from reknit.job.run import history
+from reknit.job.status import requests
 from reknit.launcher.history_options import create_request
-from reknit.launcher.job_reader import open_active_job
 from reknit.launcher.outcome import advise_resubmission
-from reknit.run import history
-from reknit.runtime.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
-from reknit.status import requests
 
 
 @app.command()

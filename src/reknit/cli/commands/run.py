@@ -9,8 +9,8 @@ import typer
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.cli.help_layout import SectionedCommand
+from reknit.config import torchrun_flags
 from reknit.config.settings import Settings
-from reknit.launcher import torchrun_flags
 
 
 @app.command(

@@ -7,17 +7,17 @@ from typing import Annotated
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import InvalidValueError, PositiveInt, convert
-from reknit.launcher import output
-from reknit.launcher.job_reader import open_active_job
-from reknit.run import sizes
-from reknit.runtime.errors import UsageError
-from reknit.status import requests
-from reknit.status.status import GONE
-from reknit.status.worker_counts import describe_group_size, format_worker_counts
+from reknit.deploy.job_reader import open_active_job
+from reknit.job.run import sizes
+from reknit.job.status import requests
+from reknit.job.status.status import GONE
+from reknit.job.status.worker_counts import describe_group_size, format_worker_counts
 
 
 @app.command()

@@ -8,14 +8,15 @@ from typing import Annotated
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Bus
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
-from reknit.launcher import broker_lookup, output
-from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
-from reknit.runtime.formatting import did_you_mean
+from reknit.deploy import broker_lookup
 from reknit.security import authority
 from reknit.security.certificates import MAX_DAYS
 from reknit.security.key_file import ALL_JOBS, CONTROL, Role, format_date, key_path

@@ -7,18 +7,19 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.formatting import did_you_mean
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config import child_process_env
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home
 from reknit.config.settings import Settings, get_help_text
+from reknit.deploy import broker_lookup, local_addresses, process_supervisor, reduction_servers
+from reknit.deploy.control_plane import SERVICES
+from reknit.deploy.process_supervisor import Program
 from reknit.events.subjects import valid_name
-from reknit.launcher import broker_lookup, local_addresses, process_supervisor, reduction_servers, run_spec
-from reknit.launcher.control_plane import SERVICES
-from reknit.launcher.process_supervisor import Program
-from reknit.runtime.errors import ControlPlaneUnreachable, UsageError
-from reknit.runtime.formatting import did_you_mean
+from reknit.launcher import run_spec
 
 REDUCTION = "reduction"
 _NAMES = (*SERVICES, REDUCTION)

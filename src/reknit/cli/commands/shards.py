@@ -7,17 +7,17 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
+from reknit._utils.formatting import did_you_mean, format_count
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
+from reknit.deploy.job_reader import JobReader, open_active_job, read_job
 from reknit.events import ShardsRequeued
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, open_active_job, read_job
-from reknit.leases import ranges
-from reknit.leases.progress import progress_of
-from reknit.leases.state import AREAS, Lease, Leases, apply_event
-from reknit.runtime.errors import UsageError
-from reknit.runtime.formatting import did_you_mean, format_count
+from reknit.job.leases import ranges
+from reknit.job.leases.progress import progress_of
+from reknit.job.leases.state import AREAS, Lease, Leases, apply_event
 
 group = typer.Typer(
     no_args_is_help=True, help="Inspect and retry the work items of `reknit.lease`.", rich_markup_mode=None

@@ -8,17 +8,17 @@ from typing import Annotated, Any
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import UsageError
 from reknit.cli import options, status_lines
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
+from reknit.deploy.job_reader import JobReader, build_status, open_job, read_job, status_report
 from reknit.events import JobSubmitted, RingRecovered, ServerHeartbeat, WorkerRegistered, WorldChanged
-from reknit.launcher import output
-from reknit.launcher.job_reader import JobReader, build_status, open_job, read_job, status_report
-from reknit.runtime.errors import UsageError
-from reknit.status.nodes import nodes as rows_of
-from reknit.status.reducer import apply_heartbeat
-from reknit.status.worker_counts import ADD_WORKERS_HINT, count_spares
+from reknit.job.status.nodes import nodes as rows_of
+from reknit.job.status.reducer import apply_heartbeat
+from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.

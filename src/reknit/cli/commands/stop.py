@@ -9,17 +9,17 @@ from typing import Annotated
 
 import typer
 
+from reknit._utils import output
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
+from reknit.deploy.control_plane import temporary_membership_service
+from reknit.deploy.job_reader import JobReader, open_active_job, responding_nodes, unknown_state_error
 from reknit.events import JobFinished, JobStopRequested, RunEndRequested
-from reknit.launcher import output
-from reknit.launcher.control_plane import temporary_membership_service
-from reknit.launcher.job_reader import JobReader, open_active_job, responding_nodes, unknown_state_error
-from reknit.runtime.errors import ControlPlaneUnreachable
-from reknit.status.status import Status
+from reknit.job.status.status import Status
 
 _POLL_INTERVAL = 0.25
 _SERVICE_TIMEOUT = 60.0

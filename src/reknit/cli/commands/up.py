@@ -8,7 +8,7 @@ import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.launcher import shared_control_plane
+from reknit.deploy import shared_control_plane
 
 
 @app.command()

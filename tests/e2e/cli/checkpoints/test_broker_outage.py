@@ -7,7 +7,7 @@ import signal
 
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.manifest import Manifest, list_manifests
-from reknit.run.terms import SUPERSEDED
+from reknit.job.run.terms import SUPERSEDED
 from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
 from support.timeouts import TIMEOUT

@@ -11,7 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reknit._utils.errors import LogReplaced
 from reknit.config.child_process_env import Endpoint
+from reknit.deploy.embedded_broker import Broker
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -19,8 +21,6 @@ from reknit.events import (
     WorkerExited,
     WorkerStarted,
 )
-from reknit.launcher.embedded_broker import Broker
-from reknit.runtime.errors import LogReplaced
 from support.agents import AgentUnderTest, agent, alive, until
 
 FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0.05)\n"

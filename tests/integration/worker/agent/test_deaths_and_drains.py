@@ -111,7 +111,7 @@ def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_age
 
 
 def test_unregistered_worker_is_restarted_when_it_cannot_reach_the_broker(make_agent: Make) -> None:
-    source = "from reknit.runtime.errors import ControlPlaneUnreachable\nraise ControlPlaneUnreachable('no reply')\n"
+    source = "from reknit._utils.errors import ControlPlaneUnreachable\nraise ControlPlaneUnreachable('no reply')\n"
     agent = make_agent(source).submit().start()
     exited = agent.event(WorkerExited)
     assert exited.code == 75

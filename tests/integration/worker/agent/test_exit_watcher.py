@@ -14,8 +14,8 @@ from queue import SimpleQueue
 import psutil
 import pytest
 
+from reknit._utils import memfd
 from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
-from reknit.runtime import memfd
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock

@@ -5,7 +5,7 @@ import os
 import threading
 from pathlib import Path
 
-from reknit.runtime import state_files
+from reknit._utils import state_files
 from reknit.worker.agent.output import Console, Output
 from reknit.worker.agent.worker_logs import WorkerLogs
 from support.agents import until

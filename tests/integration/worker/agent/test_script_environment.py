@@ -186,7 +186,7 @@ def test_failure_is_reported_through_current_session(make_agent: Make, tmp_path:
 
 def test_rejection_by_job_is_not_reported_as_script_failure(make_agent: Make) -> None:
     agent = make_agent(
-        "from reknit.runtime.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
+        "from reknit._utils.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
     ).submit()
     agent.start()
     assert "seed is 1" in agent.event(WorkerExited).stderr_tail

@@ -12,8 +12,8 @@ import torch
 
 from reknit.events import ChaosRequested
 from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.training.fault_injection import FaultInjector, flip
-from reknit.worker.ring.training.tracked import Tracked
 from support.ring.rings import wait_until
 
 

@@ -14,8 +14,8 @@ import pytest
 import torch
 
 import reknit
+from reknit._utils.errors import UsageError
 from reknit.events import MAX_METRICS
-from reknit.runtime.errors import UsageError
 from reknit.worker.process import metrics
 
 ON_DEVICE = """

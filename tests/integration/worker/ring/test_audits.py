@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from reknit._utils.errors import RefusedByJob
 from reknit.events import WorkerRefused
-from reknit.runtime.errors import RefusedByJob
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective.step_agreement import Plan
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.verification import Diverged

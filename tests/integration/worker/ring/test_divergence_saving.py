@@ -14,13 +14,13 @@ from reknit.checkpoint.manifest import read_manifest
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed, Range, WorkerFinished
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, StepDecision
-from reknit.worker.ring.training import final_checkpoint
-from reknit.worker.ring.training.checkpointing import Checkpointer
-from reknit.worker.ring.training.digest import OptimizerDigest, WeightsDigest
-from reknit.worker.ring.training.flat_state import write
-from reknit.worker.ring.training.serialization import capture
-from reknit.worker.ring.training.snapshotter import Snapshotter
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica import final_checkpoint
+from reknit.worker.ring.replica.checkpointing import Checkpointer
+from reknit.worker.ring.replica.digest import OptimizerDigest, WeightsDigest
+from reknit.worker.ring.replica.flat_state import write
+from reknit.worker.ring.replica.serialization import capture
+from reknit.worker.ring.replica.snapshotter import Snapshotter
+from reknit.worker.ring.replica.tracked import Tracked
 from support.ring.exchange import exchange
 from support.ring.rings import Memory, wait_until
 from support.services.history import member, world

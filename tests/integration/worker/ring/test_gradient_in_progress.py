@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from reknit.events import RingBroken
-from reknit.links.frames import Kind
+from reknit.network.links.frames import Kind
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.all_reduce import Reduction
 from reknit.worker.ring.protocol import events as ev

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.runtime.errors import CheckpointError
 from reknit.worker.agent.snapshot_store import SnapshotStore
-from reknit.worker.ring.training.snapshot_contents import read, seal
+from reknit.worker.ring.replica.snapshot_contents import read, seal
 from reknit.worker.state.snapshots import store
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.file import SnapshotFile

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Literal, TypeAlias
 
+from reknit.bus.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
-from reknit.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 from reknit.services.membership.decide import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe, decide
 from reknit.services.membership.state import MembershipState
 

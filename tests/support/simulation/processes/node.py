@@ -13,11 +13,11 @@ from typing import Literal, Protocol, TypeAlias
 
 from reknit.config.address import Address
 from reknit.events import AgentJoined, NodeHeartbeat, WorkerDying, WorkerExited, WorkerStarted, heartbeats
-from reknit.gossip.config import LocalNode, Preset
-from reknit.gossip.dissemination import GossipEvent
-from reknit.gossip.members import Roster
-from reknit.gossip.messages import Packet
-from reknit.gossip.protocol import Gossip
+from reknit.network.gossip.config import LocalNode, Preset
+from reknit.network.gossip.dissemination import GossipEvent
+from reknit.network.gossip.members import Roster
+from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 
 from .broker import Broker

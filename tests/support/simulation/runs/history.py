@@ -8,9 +8,9 @@ import random
 import signal
 from collections.abc import Generator
 
+from reknit.bus.service_runner.reducer_types import Publication, Tick
 from reknit.events import JobSubmitted, NodeHeartbeat, UsableSizes
-from reknit.run.terms import RENEW_SECONDS
-from reknit.service_runner.reducer_types import Publication, Tick
+from reknit.job.run.terms import RENEW_SECONDS
 
 from .log import SERVICE_CLOCK_RATE, Log
 from .node import JOIN_TIMEOUT, SLEEP, STEPS, Node

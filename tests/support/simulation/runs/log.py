@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from reknit.bus.service_runner.reducer_types import Publication, ReducerInput, Tick
 from reknit.events import Event, NodeHeartbeat
-from reknit.run import lifecycle
-from reknit.service_runner.reducer_types import Publication, ReducerInput, Tick
+from reknit.job.run import lifecycle
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 

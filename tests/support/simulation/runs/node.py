@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from reknit import events
-from reknit.run import lifecycle, resume, terms
-from reknit.run.exit_code import NodeEnd, exit_code
-from reknit.run.memory import remember
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
+from reknit.job.run import lifecycle, resume, terms
+from reknit.job.run.exit_code import NodeEnd, exit_code
+from reknit.job.run.memory import remember
 from reknit.worker.agent.decision import state as agent
 from reknit.worker.agent.decision.decide import decide
 

@@ -8,8 +8,8 @@ from collections.abc import Generator
 import msgspec
 
 from reknit.events import JobSubmitted
-from reknit.run import terms
-from reknit.run.resume import RunRecord
+from reknit.job.run import terms
+from reknit.job.run.resume import RunRecord
 
 MID_COMMIT = "mid-commit"
 

@@ -19,9 +19,9 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import reknit
+from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.formats.export import Exported, export, infer_format, read
-from reknit.runtime.errors import CheckpointError, UsageError
-from reknit.worker.ring.training.tracked import Tracked
+from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import save
 
 

@@ -16,9 +16,9 @@ import pytest
 import torch
 from hypothesis import given, settings
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError, WireError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import StateError, WireError
 
 
 def round_trip(value: Any) -> Any:

@@ -6,7 +6,7 @@ import io
 import os
 from pathlib import Path
 
-from reknit.runtime import state_files
+from reknit._utils import state_files
 from reknit.worker.agent.output import Console, Output, SeenTracebacks, TracebackFilter
 from reknit.worker.agent.worker_logs import WorkerLogs
 

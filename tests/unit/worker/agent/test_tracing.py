@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from reknit import telemetry
 from reknit.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
-from reknit.runtime import telemetry
 from reknit.worker.agent.decision.state import Post
 from reknit.worker.agent.tracing import TracingPublisher
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import reknit.horovod as hvd
-from reknit.runtime.errors import UsageError
+from reknit._utils.errors import UsageError
 
 
 def test_init_fails_under_horovodrun(monkeypatch: pytest.MonkeyPatch) -> None:

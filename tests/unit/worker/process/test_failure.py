@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.events import WorkerFailed
-from reknit.runtime.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
 from reknit.worker.ring.training.ring_api import Ring
 from reknit.worker.ring.training.session import Session

@@ -8,7 +8,7 @@ import math
 import pytest
 
 from reknit.checkpoint.policy import CheckpointSchedule
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus, StepRequests, decide
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import Terms
-from reknit.sampling.sample_order import schedule_of
+from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from support.ring.exchange import exchange
 

@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
+from reknit._utils import msgpack_codec
 from reknit.events import OrderDrawn, Range, StepsCommitted
-from reknit.runtime import msgpack_codec
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
 

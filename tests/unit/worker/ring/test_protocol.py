@@ -22,8 +22,8 @@ from reknit.events import (
     WorkerDiverged,
     WorldChanged,
 )
-from reknit.reduction.block_sum import SlotSum
-from reknit.run.ring_repair_without_broker import ConfirmedExit
+from reknit.job.run.ring_repair_without_broker import ConfirmedExit
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import recovery_plan
 from reknit.worker.ring.protocol import state_machine as protocol

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import Range
-from reknit.sampling import micro_batch_assignment
+from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import Plan
 from reknit.worker.ring.protocol import recovery_plan
@@ -254,7 +254,7 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
 def test_report_round_trips_through_msgpack():
     plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
     e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
-    from reknit.runtime import msgpack_codec
+    from reknit._utils import msgpack_codec
 
     assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_plan.Report) == e
 
@@ -302,7 +302,7 @@ def test_merge_is_commutative(l1, l2, c1, c2):
 
 
 def test_control_messages_round_trip_and_garbage_is_rejected():
-    from reknit.runtime.errors import WireError
+    from reknit._utils.errors import WireError
 
     w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7)
     s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger=7)

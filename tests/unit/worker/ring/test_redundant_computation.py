@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import Range
-from reknit.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective import redundant_computation, step_agreement
 from reknit.worker.ring.collective.redundant_computation import (
     ATTEMPTS,

@@ -8,9 +8,9 @@ import random
 import msgspec
 import pytest
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.events import Range
-from reknit.runtime import msgpack_codec
-from reknit.runtime.errors import WireError
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.means import ordered_means
 from reknit.worker.ring.collective.step_agreement import Plan, SaveStatus, SlotNote, StepDecision, StepRequests

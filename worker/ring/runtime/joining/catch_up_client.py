@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import WireError
 from reknit.events import Member
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello, Refused
-from reknit.runtime import log, msgpack_codec
-from reknit.runtime.errors import WireError
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Committed

@@ -22,11 +22,11 @@ import threading
 import time
 from typing import Any
 
+from reknit._utils import msgpack_codec
 from reknit.events import WorldChanged
-from reknit.links import peer_connection
-from reknit.links.listener import Listener
-from reknit.links.peer_authentication import Hello
-from reknit.runtime import msgpack_codec
+from reknit.network.links import peer_connection
+from reknit.network.links.listener import Listener
+from reknit.network.links.peer_authentication import Hello
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import free_memory
 from reknit.worker.reduction.flat_layout import Shape

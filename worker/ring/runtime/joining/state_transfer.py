@@ -19,14 +19,14 @@ from collections.abc import Callable, Sequence
 
 import xxhash
 
+from reknit._utils import log
+from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import anonymous
 from reknit.events import Member
-from reknit.links import peer_connection
-from reknit.links.mutual_tls import MutualTls
-from reknit.links.peer_authentication import Hello, Refused
-from reknit.links.peer_connection import Broken, SideServer
-from reknit.runtime import log
-from reknit.runtime.errors import WireError
-from reknit.runtime.large_buffers import anonymous
+from reknit.network.links import peer_connection
+from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_authentication import Hello, Refused
+from reknit.network.links.peer_connection import Broken, SideServer
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import CopyRequest, StateCopy

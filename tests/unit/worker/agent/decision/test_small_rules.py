@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.status.exit_status import describe_exit_code, signal_name
+from reknit.job.status.exit_status import describe_exit_code, signal_name
 from reknit.worker.agent.decision.broker_outage import OutageReporter
 from reknit.worker.agent.decision.exits import after_exit, backoff_seconds
 from reknit.worker.agent.decision.frozen_process import ProcessSample, StallState, StuckReport, update_stall

@@ -1,0 +1,1 @@
+"""Membership decisions for restart mode. See docs/design/restart-mode.md."""

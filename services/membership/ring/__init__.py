@@ -1,0 +1,1 @@
+"""Membership decisions for ring mode. See docs/design/membership.md."""

@@ -1,0 +1,52 @@
+"""Applies the retry policy to the failures of a script in ring mode.
+
+Workers fail and restart individually, so an outage of the data source causes one failure per worker. This module groups
+those failures into attempts. Only an attempt counts as a restart, and no new ring starts before the next one is due.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from reknit.services.membership.failure_series import FailureSeries
+from reknit.services.membership.quarantine import SLACK
+from reknit.services.membership.state import Failure, LogState, RingAttempt, put
+
+
+def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
+    """Return the latest attempt after a failure of the script."""
+    attempt = log_state.ring_attempt
+    if attempt is None or max(failure.step, failure.committed) > attempt.step:
+        # The failing step may itself be committed, because a script can raise after its micro-batch loop.
+        reached = max(failure.step + 1, failure.committed)
+        return _failed_attempt(log_state, failure, FailureSeries(failure.at), reached)
+    has_failed_before = attempt.workers.get(failure.worker, failure.incarnation) != failure.incarnation
+    if has_failed_before and next_attempt_at(log_state, failure.at) is None:
+        return _failed_attempt(log_state, failure, attempt.series, attempt.step)
+    return dataclasses.replace(attempt, workers=put(attempt.workers, failure.worker, failure.incarnation))
+
+
+def _failed_attempt(log_state: LogState, failure: Failure, series: FailureSeries, step: int) -> RingAttempt:
+    series = series.with_failure(frozenset())
+    is_last_restart = log_state.spec is not None and log_state.restarts + 1 == log_state.spec.max_restarts
+    pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last_restart)
+    first = (failure.worker, failure.incarnation)
+    return RingAttempt(series, step, failure.at, pause, first, {failure.worker: failure.incarnation})
+
+
+def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
+    """Return the time on the broker's clock before which no new ring starts, or None if one may start now."""
+    attempt = log_state.ring_attempt
+    if attempt is None or not attempt.pause or log_state.committed > attempt.step:
+        return None
+    end = attempt.failed_at + attempt.pause
+    # An earlier time means that the broker's clock was set back.
+    return end if attempt.failed_at - SLACK <= broker_time < end else None
+
+
+def is_exhausted(log_state: LogState) -> bool:
+    """Return whether a job without ``--max-restarts`` has retried a repeated failure for long enough."""
+    attempt = log_state.ring_attempt
+    if attempt is None or log_state.spec is None or not log_state.spec.stop_on_repeat:
+        return False
+    return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)

@@ -1,0 +1,171 @@
+"""Private and undocumented APIs of the Python standard library that reknit uses.
+
+``pyproject.toml`` limits the version of Python, and ``test_stdlib_internals.py`` checks these APIs against the running
+interpreter. The forkserver and every worker import this module, so it imports only the standard library.
+"""
+
+# ruff: noqa: SLF001
+# mypy: disable-error-code="attr-defined"
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]
+import atexit
+import gc
+import multiprocessing
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from multiprocessing import forkserver, process, reduction, resource_tracker, util
+from types import FrameType
+from typing import Any
+
+_MAIN_PROCESS: type = type(multiprocessing.current_process())
+"""The private `multiprocessing` class of a main process, captured when the forkserver imports this module."""
+
+
+# ------------------------------------------------------------------------------------------------------ multiprocessing
+
+
+def temp_dir() -> str:
+    """Return the directory in which ``multiprocessing`` creates its sockets, and create it if necessary."""
+    return util.get_temp_dir()
+
+
+def set_temp_dir(path: str) -> None:
+    """Set the temporary directory of ``multiprocessing`` for this process and all of its descendants."""
+    process.current_process()._config["tempdir"] = path
+
+
+def reset_current_process() -> None:
+    """Make ``multiprocessing`` treat this process as a main process. It keeps its temporary directory."""
+    main = _MAIN_PROCESS()
+    main._config["tempdir"] = process.current_process()._config.get("tempdir")
+    process._current_process, process._parent_process = main, None
+
+
+def is_importing_parents_script() -> bool:
+    """Return whether ``multiprocessing`` is starting this process, which imports the script of its parent again."""
+    return getattr(process.current_process(), "_inheriting", False)
+
+
+def resource_tracker_pid() -> int | None:
+    """Return the PID of the resource tracker, or None if this process has not started one."""
+    pid: int | None = resource_tracker._resource_tracker._pid
+    return pid
+
+
+def picklable_fd(fd: int) -> Any:
+    """Wrap a file descriptor for a process that is being started, which receives its copy by calling ``detach()``."""
+    return reduction.DupFd(fd)
+
+
+def register_reducer(kind: type, reduce: Callable[[Any], Any]) -> None:
+    """Set the function with which the queues and pipes of ``multiprocessing`` pickle the instances of a class."""
+    reduction.ForkingPickler.register(kind, reduce)
+
+
+# ------------------------------------------------------------------------------------------------------- The forkserver
+
+
+def start_forkserver() -> None:
+    """Start the forkserver unless it is running, without waiting for its imports."""
+    forkserver.ensure_running()
+
+
+def forkserver_pid() -> int | None:
+    """Return the PID of the process that :func:`start_forkserver` has started, or None if there is none."""
+    pid: int | None = forkserver._forkserver._forkserver_pid
+    return pid
+
+
+def forkserver_key() -> bytes:
+    """Return the authentication key that the forkserver requires since Python 3.14. It is empty in earlier versions."""
+    return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""
+
+
+def switch_forkserver(address: str) -> str:
+    """Send future fork requests to the forkserver that listens on ``address``, and return the previous address."""
+    previous: str = forkserver._forkserver._forkserver_address
+    forkserver._forkserver._forkserver_address = address
+    return previous
+
+
+def forget_forkserver() -> None:
+    """Disconnect this process from the forkserver that has forked it, so that it can start one of its own."""
+    server = forkserver._forkserver
+    if server._forkserver_alive_fd is not None:
+        os.close(server._forkserver_alive_fd)
+    server._forkserver_alive_fd = server._forkserver_address = server._inherited_fds = None
+    server._preload_modules = ["__main__"]
+
+
+def serve_forks(listener: int, alive: int, key: bytes) -> None:
+    """Run a forkserver in this process.
+
+    Args:
+        listener: The descriptor of a listening Unix socket.
+        alive: The forkserver exits when this descriptor reaches EOF.
+        key: The result of :func:`forkserver_key` in the process that sends the fork requests.
+    """
+    options: dict[str, Any] = {}
+    if key:
+        options["authkey_r"], write_end = os.pipe()
+        os.write(write_end, key)
+        os.close(write_end)
+    forkserver.main(listener, alive, (), **options)
+
+
+def reserve_exit_code(child: process.BaseProcess) -> None:
+    """Stop ``multiprocessing`` from reading the exit status of a child process whenever another process is started."""
+    process._children.discard(child)
+
+
+def read_exit_code(sentinel: int) -> int:
+    """Read the exit status or negated signal number that the forkserver writes to the sentinel of a process.
+
+    Raises:
+        EOFError: If the forkserver has exited without writing it. ``Process.exitcode`` would be 255 in that case.
+    """
+    return int(forkserver.read_signed(sentinel))
+
+
+# ------------------------------------------------------------------------------------------------------ The interpreter
+
+
+def shut_down_threads() -> None:
+    """Shut down thread pools and then join all non-daemon threads, as the interpreter does when it exits."""
+    threading._shutdown()
+
+
+def run_exit_functions() -> None:
+    """Call and unregister the functions that were registered with ``atexit``."""
+    atexit._run_exitfuncs()
+
+
+def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
+    """Return the frames of a running thread and their line numbers, innermost first, or [] if there is no such thread.
+
+    Python 3.11 can collect garbage while it allocates a frame object. If a finalizer then releases the GIL, the other
+    thread can leave the frame, and the interpreter crashes or deadlocks (see CPython issue 106883).
+    """
+    must_pause_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause_collector:
+        gc.disable()
+    try:
+        innermost = sys._current_frames().get(thread_id)
+        return list(traceback.walk_stack(innermost)) if innermost is not None else []
+    finally:
+        if must_pause_collector:
+            gc.enable()
+
+
+def signal_handler(number: int) -> Callable[..., object] | None:
+    """Return the Python function that handles a signal, or None if there is none.
+
+    ``signal.getsignal`` is slower, because it raises and catches an exception internally.
+    """
+    handler = _signal.getsignal(number)
+    return handler if callable(handler) else None

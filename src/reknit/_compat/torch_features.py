@@ -1,0 +1,323 @@
+"""The features of reknit that need private APIs of torch, and a probe for each of them.
+
+reknit accepts every new release of torch. Instead of comparing version numbers, it calls the functions of
+``torch_internals`` on small inputs and checks the results, so that a change in torch affects only the feature that needs
+the API. Importing this module does not import torch. ``reknit doctor`` runs it as a program.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import importlib
+import inspect
+import json
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from reknit._utils.errors import UsageError
+
+from . import torch_internals
+
+HINT = "correct the setting if one is named; otherwise upgrade reknit, or install an earlier version of torch"
+_TIMEOUT = datetime.timedelta(seconds=45)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Feature:
+    """A feature of reknit that needs private APIs of torch."""
+
+    name: str
+    without_it: str  # What happens if the probe fails.
+    probe: Callable[[], None]  # Raises an exception if an API is missing or behaves differently.
+
+    def problem(self) -> str:
+        """Run the probe. Return why the feature is unavailable, or an empty string if it is available."""
+        try:
+            self.probe()
+        except Exception as error:  # noqa: BLE001 - A changed API can raise anything.
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def require(self) -> None:
+        """Run the probe of a feature that nothing can replace.
+
+        Raises:
+            UsageError: If the feature is unavailable.
+        """
+        if problem := self.problem():
+            version = sys.modules["torch"].__version__
+            raise UsageError(f"{self.name} is unavailable with torch {version} ({problem})", hint=HINT)
+
+
+def _expect(api: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise RuntimeError(f"{api} gave {found!r} instead of {expected!r}")
+
+
+# These probes also run in the process of a script, so they must not draw random numbers or initialize a device.
+
+
+def _probe_ring_mode() -> None:
+    import torch
+
+    with torch.inference_mode(False), torch.enable_grad(), torch.device("cpu"):
+        tensor = torch.zeros(1, dtype=torch.float32)
+        version = torch_internals.tensor_version(tensor)
+        torch_internals.copy_all([tensor], [tensor + 1])
+        _expect("_foreach_copy_", tensor.tolist(), [1])
+        _expect("the version counter", torch_internals.tensor_version(tensor.zero_()) > version, True)
+        loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
+        _expect("the saved reduction of a loss", torch_internals.loss_reduction(loss.grad_fn), 2)
+        layer = torch.nn.BatchNorm1d(1)
+    layer.register_buffer("cache", None, persistent=False)
+    _expect("Module._parameters", torch_internals.own_parameters(layer)["weight"] is layer.weight, True)
+    _expect("Module._buffers", torch_internals.own_buffers(layer)["cache"], None)
+    _expect("Module._modules", torch_internals.own_modules(torch.nn.Sequential(layer)), {"0": layer})
+    _expect("the persistence of a buffer", torch_internals.is_persistent(layer, "cache"), False)
+    _expect("the base class of normalization layers", torch_internals.is_norm_layer(layer), True)
+    _expect("the metadata of a state dict", list(torch_internals.state_dict_metadata(layer.state_dict())), [""])
+    _expect("tree_map", torch_internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
+    _expect("ExceptionWrapper", hasattr(torch_internals.exception_wrapper(), "reraise"), True)
+    _expect("the iterator of a DataLoader", torch_internals.can_stop_loader_processes(), True)
+    with torch_internals.worker_info(info := object()):
+        _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
+
+
+def _probe_loader_iterator() -> None:
+    _expect("the iterator of persistent workers", torch_internals.can_set_persistent_iterator(), True)
+
+
+def _probe_iterator_sampler() -> None:
+    import torch
+
+    # With its own generator, the loader does not draw a seed from the script's.
+    dataset = torch.utils.data.TensorDataset(torch.zeros(1, device="cpu"))
+    loader = torch.utils.data.DataLoader(dataset, generator=torch.Generator())
+    with torch.device("cpu"):
+        iterator = iter(loader)
+    _expect(
+        "the sampler of a loader's iterator", torch_internals.unstarted_index_sampler(iterator), loader.batch_sampler
+    )
+    _expect("whether a loader's iterator has workers", torch_internals.has_workers(iterator), False)
+
+
+def _probe_rng_tracker() -> None:
+    _expect("the RNG tracker of DTensor", torch_internals.can_create_rng_tracker(), True)
+
+
+def _probe_nccl_transport() -> None:
+    import torch.distributed as dist
+
+    if dist.is_nccl_available():  # Only a GPU could show how these APIs behave.
+        _expect("the list of missing NCCL APIs", torch_internals.missing_nccl_apis(), [])
+
+
+# These probes create process groups or import large modules, so they need a process of their own. A rank checks the
+# script's process group instead.
+
+
+def _hash_store() -> Any:
+    return importlib.import_module("torch.distributed").HashStore()  # torch's annotations do not export this class.
+
+
+def _probe_group_timeout() -> None:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        _expect("the timeout of a process group", torch_internals.default_group_timeout(), _TIMEOUT)
+    finally:
+        dist.destroy_process_group()
+
+
+def _probe_collective_errors() -> None:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        dist.new_group()
+        errors = {
+            name: torch_internals.backend_error(backend) for name, backend in torch_internals.accelerator_backends()
+        }
+        _expect("the errors of two process groups", list(errors.values()), [None, None])
+    finally:
+        dist.destroy_process_group()
+    if dist.is_nccl_available():
+        _expect("the error state of NCCL", torch_internals.can_read_nccl_errors(), True)
+
+
+def _probe_rejecting_collectives() -> None:
+    import torch
+    import torch.distributed as dist
+
+    group: Any = dist.ProcessGroup(_hash_store(), 0, 1)
+    message = None
+    try:
+        with torch_internals.rejecting_collectives("rejected"):
+            group.allreduce([torch.ones(1)])
+    except RuntimeError as error:
+        message = str(error)
+    _expect("a collective in a dispatch mode", message, "rejected")
+
+
+def _probe_hang_detection() -> None:
+    """Let one of two ranks enter an all-reduce before the other, and check what the flight recorder shows."""
+    import torch
+    import torch.distributed as dist
+
+    torch_internals.enable_flight_recorder()
+    store = _hash_store()
+    with ThreadPoolExecutor(2) as threads:
+        groups: list[Any] = list(threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2)))
+    early, late = groups
+    torch_internals.check_flight_recorder("gloo")
+    before = torch_internals.collective_counters()
+    work = early.allreduce([torch.ones(1)])
+    try:
+        _expect("a change of the flight recorder's counters", torch_internals.collective_counters() != before, True)
+        is_pending = torch_internals.may_have_pending_collective(torch_internals.collective_counters())
+        _expect("the flight recorder's counters during a collective", is_pending, True)
+        running = torch_internals.running_collectives(torch_internals.collective_counters())
+        _expect("the flight recorder's running collectives", bool(running), True)
+        pending = [(c.description.partition(" ")[0], c.shapes) for c in torch_internals.pending_collectives()]
+        _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
+    finally:
+        late.allreduce([torch.ones(1)]).wait()
+        work.wait()
+    deadline = time.monotonic() + _TIMEOUT.total_seconds()
+    while torch_internals.pending_collectives() and time.monotonic() < deadline:
+        time.sleep(0.01)  # gloo updates the entry after it has completed the work.
+    _expect("the flight recorder after a collective", torch_internals.pending_collectives(), [])
+    torch_internals.process_group_settings()
+
+
+def _probe_unreduced_gradients() -> None:
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        layer = torch.nn.Linear(1, 1)
+        sharded = fully_shard(layer, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
+        for sync in (False, True):
+            sharded.set_requires_gradient_sync(sync)
+            layer(torch.ones(1, 1)).sum().backward()
+            _expect("the unreduced gradients of FSDP2", torch_internals.has_unreduced_gradients(layer), not sync)
+    finally:
+        dist.destroy_process_group()
+
+
+def _probe_bucket_order() -> None:
+    import torch
+    import torch.distributed as dist
+
+    _expect("recognizing a view", torch_internals.is_view(torch.ones(1).view(1, 1)), True)
+    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
+    try:
+        for static_graph, order in ((False, ""), (True, "0, 1")):
+            model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), static_graph=static_graph)
+            torch_internals.bucket_configuration(model)
+            _expect("the initial bucket order", torch_internals.bucket_order(model), "")
+            if order:
+                _expect("setting the bucket order", torch_internals.set_bucket_order(model, order), True)
+            model(torch.ones(1, 1)).sum().backward()
+            _expect("the first pass of a static graph", torch_internals.has_traced_static_graph(model), static_graph)
+            _expect("rebuilding the buckets", torch_internals.rebuild_buckets(model), not order)
+            _expect("the rebuilt bucket order", torch_internals.bucket_order(model), order or "1 0")
+    finally:
+        dist.destroy_process_group()
+
+
+def _probe_wrapper_names() -> None:
+    import torch
+
+    layer = torch.nn.Linear(1, 1)
+    compiled: Any = torch.compile(layer, backend="eager")
+    _expect("the module inside torch.compile", torch_internals.uncompiled(compiled), layer)
+    _expect("the list of prefixes", torch_internals.installed_wrapper_prefixes(), torch_internals.WRAPPER_PREFIXES)
+
+
+def _probe_numa_binding() -> None:
+    query = torch_internals.numa_query("node", 0)  # Only a GPU could show what it returns.
+    inspect.signature(query.func).bind(**query.keywords)
+
+
+def _probe_dcp_metadata() -> None:
+    for module, names in torch_internals.DCP_METADATA_GLOBALS.items():
+        for name in names:
+            getattr(importlib.import_module(module), name)
+
+
+HANG_DETECTION = Feature(
+    "hang detection in restart mode",
+    "only torch's own timeout ends a hang, stragglers are not detected, "
+    "and --stuck-after and --hang-alert-after are errors",
+    _probe_hang_detection,
+)
+GROUP_TIMEOUT = Feature(
+    "reading the timeout of the script's process group",
+    "the collectives of reknit.State time out after 30 minutes",
+    _probe_group_timeout,
+)
+COLLECTIVE_ERRORS = Feature(
+    "detecting failed NCCL collectives",
+    "a snapshot after an NCCL timeout can be corrupt unless you set TORCH_NCCL_ASYNC_ERROR_HANDLING=3",
+    _probe_collective_errors,
+)
+BUCKET_ORDER = Feature(
+    "saving the order of DDP's gradient buckets",
+    "with three or more ranks, a resumed run can differ by rounding",
+    _probe_bucket_order,
+)
+LOADER_ITERATOR = Feature(
+    "saving the state of persistent loader workers",
+    "a resume loads the consumed batches again, and is exact only in the first epoch",
+    _probe_loader_iterator,
+)
+ITERATOR_SAMPLER = Feature(
+    "finding the sampler of enumerate(loader)",
+    "such a loop cannot change its world size within an epoch",
+    _probe_iterator_sampler,
+)
+RNG_TRACKER = Feature(
+    "restoring the RNG tracker of DTensor",
+    "after a resume, the first random operator on a DTensor gives all ranks the generator of rank 0",
+    _probe_rng_tracker,
+)
+RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
+NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
+FEATURES = (
+    HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
+    GROUP_TIMEOUT,
+    COLLECTIVE_ERRORS,
+    BUCKET_ORDER,
+    LOADER_ITERATOR,
+    ITERATOR_SAMPLER,
+    RNG_TRACKER,
+    RING_MODE,
+    NCCL_TRANSPORT,
+    Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),
+    Feature(
+        "detecting an unfinished accumulation of FSDP2",
+        "each step of reknit.State must be a complete accumulation",
+        _probe_unreduced_gradients,
+    ),
+    Feature(
+        "copying the state without collectives",
+        "a training that follows a `break` may be unable to resume",
+        _probe_rejecting_collectives,
+    ),
+    Feature("reading distributed checkpoints", "--init-from may reject them", _probe_dcp_metadata),
+    Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding),
+)
+
+if __name__ == "__main__":
+    importlib.import_module("torch")  # If this fails, no single feature is at fault.
+    print(json.dumps({feature.name: feature.problem() for feature in FEATURES}))  # noqa: T201

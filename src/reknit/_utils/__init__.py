@@ -1,0 +1,1 @@
+"""Errors, logging, terminal output, the wire codec and Linux system calls."""

@@ -1,0 +1,271 @@
+"""All terminal output of the CLI. Data goes to stdout, and everything else goes to stderr.
+
+`Screen` displays a running job. Colors are used only on a terminal, and never if NO_COLOR is set. Output to a closed
+pipe or terminal is discarded, so that the command keeps running.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import json
+import math
+import os
+import re
+import stat
+import sys
+import threading
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal, TextIO
+
+import msgspec
+from rich.cells import cell_len, set_cell_size
+
+from .errors import ReknitError
+
+Color = Literal["", "red", "green", "yellow", "cyan", "dim", "bold"]
+_CODES = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
+_MAX_QUEUED_LINES = 100_000
+_SURROGATE = re.compile("[\ud800-\udfff]")
+_WORDS: dict[Color, tuple[str, ...]] = {
+    "green": ("ok", "completed", "running", "cleared"),
+    "yellow": ("warn", "warning", "degraded", "paused", "stopped", "interrupted", "unknown", "raised"),
+    "cyan": ("starting",),
+    "red": ("fail", "failed", "critical"),
+}
+_COLOR_OF = {word: color for color, words in _WORDS.items() for word in words}
+
+
+def _color_of(word: str) -> Color:
+    """Return the color for a state name such as `running`, or an empty string for any other word."""
+    return _COLOR_OF.get(word, "")
+
+
+def is_terminal(stream: TextIO) -> bool:
+    """Return True if the stream is a terminal that can redraw a line."""
+    try:
+        return stream.isatty() and os.environ.get("TERM") != "dumb"
+    except ValueError:  # The stream is closed.
+        return False
+
+
+def paint(text: str, color: Color, stream: TextIO) -> str:
+    """Wrap the text in ANSI color codes if colors are enabled for the stream."""
+    shown = color and is_terminal(stream) and not os.environ.get("NO_COLOR")
+    return f"\x1b[{_CODES[color]}m{text}\x1b[0m" if shown else text
+
+
+def data(text: str) -> None:
+    """Write data to stdout, followed by a newline."""
+    _write(sys.stdout, text + "\n")
+
+
+def note(text: str) -> None:
+    """Write an informational message to stderr."""
+    _write(sys.stderr, f"reknit: {text}\n")
+
+
+def warn(text: str) -> None:
+    """Write a warning to stderr."""
+    _write(sys.stderr, paint(f"reknit: {text}\n", "yellow", sys.stderr))
+
+
+def fail(error: ReknitError) -> None:
+    """Write an error and its hint to stderr."""
+    _write(sys.stderr, f"{paint('error:', 'red', sys.stderr)} {error}\n")
+    if error.hint:
+        _write(sys.stderr, f"  {error.hint}\n")
+
+
+def document(value: Any) -> None:
+    """Write a value to stdout as an indented JSON document. Structs become objects."""
+    data(_json(value, indent=2))
+
+
+def line(value: Any) -> None:
+    """Write a value to stdout as a single line of JSON, and flush it."""
+    data(_json(value))
+
+
+def _json(value: Any, indent: int | None = None) -> str:
+    text = json.dumps(plain(value), indent=indent, ensure_ascii=False, allow_nan=False)
+    # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the name recoverable.
+    return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def plain(value: Any) -> Any:
+    """Convert a value to JSON-compatible built-in types. NaN and infinities become strings."""
+    return _finite(msgspec.to_builtins(value, str_keys=True, enc_hook=_scalar))
+
+
+def _scalar(value: Any) -> Any:
+    """Convert a NumPy scalar to a Python number, and any other object to a string."""
+    return value.item() if hasattr(value, "item") else str(value)
+
+
+def _finite(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _finite(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_finite(part) for part in value]
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return value
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print a table to stdout with aligned columns.
+
+    Values are never truncated, and states such as `failed` are colored.
+    """
+    texts = [[str(cell) for cell in row] for row in rows]
+    heads = [c.upper() for c in columns]
+    widths = [max(cell_len(row[i]) for row in [heads, *texts]) for i in range(len(columns))]
+    data(paint(_aligned(heads, heads, widths), "dim", sys.stdout))
+    for row in texts:
+        shown = [paint(cell, _color_of(cell), sys.stdout) for cell in row]
+        data(_aligned(row, shown, widths))
+
+
+def _aligned(row: Sequence[str], shown: Sequence[str], widths: Sequence[int]) -> str:
+    cells = [s + " " * (w - cell_len(cell)) for cell, s, w in zip(row, shown, widths, strict=True)]
+    return "  ".join(cells).rstrip()
+
+
+def _write(stream: TextIO, text: str) -> None:
+    try:
+        stream.write(text)
+        stream.flush()
+    except (OSError, ValueError):
+        _redirect_to_null(stream)
+
+
+def _redirect_to_null(stream: TextIO) -> None:
+    """Redirect a broken stream to /dev/null, so that later writes and the flush at exit do not fail."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        null = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(null, stream.fileno())
+        os.close(null)
+
+
+class Screen:
+    """Displays the output of a run. On a terminal, lines scroll above a status line that holds the progress bar.
+
+    A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the run. If more than
+    100,000 lines are queued, the oldest are dropped and counted.
+    """
+
+    def __init__(self) -> None:
+        # With `reknit run | tee`, another process writes to the terminal, and would corrupt the status line.
+        self._on_terminal = is_terminal(sys.stderr) and not _is_pipe(sys.stdout)
+        self._waiting: collections.deque[tuple[TextIO, str]] = collections.deque()
+        self._status = ""
+        self._shown = ""
+        self._dropped = 0
+        self._changed = threading.Condition()
+        self._closing = False
+        self._thread = threading.Thread(target=self._work, name="screen", daemon=True)
+        self._thread.start()
+
+    @property
+    def live(self) -> bool:
+        """Whether the progress bar can be drawn, which requires running in the foreground of a terminal."""
+        return self._on_terminal and _in_foreground()
+
+    @property
+    def width(self) -> int:
+        """The number of terminal columns available to the progress bar.
+
+        The last column is left empty to avoid wrapping.
+        """
+        return max(1, _width() - 1)
+
+    @property
+    def unicode(self) -> bool:
+        """Whether the terminal's encoding has line-drawing characters."""
+        return (sys.stderr.encoding or "").lower().startswith("utf")
+
+    def out(self, text: str) -> None:
+        """Queue a line of worker output to be printed to stdout."""
+        self._put(sys.stdout, text)
+
+    def err(self, text: str) -> None:
+        """Queue a line of worker output to be printed to stderr."""
+        self._put(sys.stderr, text)
+
+    def note(self, text: str, color: Color = "") -> None:
+        """Queue a message to be printed to stderr with the prefix `reknit:`."""
+        self._put(sys.stderr, paint(f"reknit: {text}", color, sys.stderr))
+
+    def status(self, text: str) -> None:
+        """Set the text of the progress line at the bottom of the terminal. Has no effect if there is no terminal."""
+        with self._changed:
+            text = text if self.live else ""
+            if text != self._status:
+                self._status = text
+                self._changed.notify()
+
+    def close(self, within: float = 2.0) -> None:
+        """Erase the progress bar and print the queued lines, waiting for up to `within` seconds."""
+        with self._changed:
+            self._closing = True
+            self._status = ""
+            self._changed.notify()
+        self._thread.join(within)
+
+    def _put(self, stream: TextIO, text: str) -> None:
+        with self._changed:
+            if len(self._waiting) >= _MAX_QUEUED_LINES:
+                self._waiting.popleft()
+                self._dropped += 1
+            self._waiting.append((stream, text))
+            self._changed.notify()
+
+    def _work(self) -> None:
+        while True:
+            with self._changed:
+                while not (self._waiting or self._status != self._shown or self._closing):
+                    self._changed.wait()
+                batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), 1000))]
+                status, dropped, self._dropped = self._status, self._dropped, 0
+                finished = self._closing and not self._waiting
+            if dropped:
+                batch.append(
+                    (sys.stderr, f"reknit: dropped {dropped} lines because the output was blocked; see the log files")
+                )
+            self._show(batch, status)
+            if finished:
+                return
+
+    def _show(self, batch: list[tuple[TextIO, str]], status: str) -> None:
+        if self._shown and (batch or status != self._shown):
+            _write(sys.stderr, "\r\x1b[2K")
+            self._shown = ""
+        for stream, lines in itertools.groupby(batch, key=lambda entry: entry[0]):
+            _write(stream, "".join(text + "\n" for _, text in lines))
+        if status and status != self._shown:
+            width = self.width
+            _write(sys.stderr, status if cell_len(status) <= width else set_cell_size(status, width))
+        self._shown = status
+
+
+def _is_pipe(stream: TextIO) -> bool:
+    try:
+        return stat.S_ISFIFO(os.fstat(stream.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
+
+
+def _in_foreground() -> bool:
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+    except (OSError, ValueError):
+        return True  # Job control applies only to the controlling terminal.
+
+
+def _width() -> int:
+    try:
+        return os.get_terminal_size(sys.stderr.fileno()).columns or 80
+    except (OSError, ValueError):
+        return 80

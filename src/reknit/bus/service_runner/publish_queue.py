@@ -1,0 +1,111 @@
+"""The queue that publishes a service's events in order and deduplicates pending events."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from reknit import telemetry
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, StaleWorld, Unauthorized
+from reknit.bus.bus import Bus
+from reknit.events import kind_of
+
+from .reducer_types import Publication, TraceStart
+
+_DEADLINE = 5.0
+
+
+class PublishQueue:
+    """Publishes a service's events to the event log in order. Failures are logged, and the service may retry."""
+
+    def __init__(self, bus: Bus, span: str) -> None:
+        self._bus = bus
+        self._span = span
+        self._log = log.get("service")
+        self._queue: asyncio.Queue[tuple[str, Publication, str, str, float]] = asyncio.Queue()
+        self.pending: set[tuple[str, str, str]] = set()  # Job, event type and ID of each queued or in-flight event.
+
+    @property
+    def waiting(self) -> int:
+        """The number of events that are waiting to be published, excluding the one that is being sent."""
+        return self._queue.qsize()
+
+    def enqueue(self, job: str, out: Publication, trace: str, reason: str) -> bool:
+        """Queue an event to be published to the event log. Return False if the same event is already pending.
+
+        `trace` is the traceparent of the cause; it is empty if there is none or the event starts a new trace. `reason`
+        is recorded in the span.
+        """
+        key = (job, kind_of(out.event), out.id)
+        if key in self.pending:
+            return False
+        self.pending.add(key)
+        until = float("inf") if out.within is None else time.monotonic() + out.within
+        self._queue.put_nowait((job, out, trace, reason, until))
+        return True
+
+    def clear(self) -> None:
+        """Discard the events that are waiting, because they were derived from an event log that is lost."""
+        self.pending.clear()
+        while not self._queue.empty():
+            self._queue.get_nowait()
+            self._queue.task_done()
+
+    async def run(self) -> None:
+        """Publish queued events until the task is canceled."""
+        while True:
+            job, out, trace, reason, until = await self._queue.get()
+            kind = kind_of(out.event)
+            deadline = min(_DEADLINE, until - time.monotonic())
+            try:
+                if deadline <= 0.0:
+                    raise ControlPlaneUnreachable("the event could not be published before its deadline")
+                await self._publish(job, out, trace, reason, deadline)
+            except LogReplaced:
+                self._log.debug("dropped a decision about an event log that is lost", job=job, kind=kind)
+            except StaleWorld as error:
+                self._log.debug(
+                    "compare-and-set conflict: another instance published first", job=job, kind=kind, reason=str(error)
+                )
+            except Unauthorized as error:
+                self._log.error("not authorized to publish an event", job=job, kind=kind, reason=str(error))
+            except ControlPlaneUnreachable as error:
+                self._log.warning(
+                    "failed to publish an event; will retry if it is still needed",
+                    job=job,
+                    kind=kind,
+                    reason=str(error),
+                )
+            except Exception as error:  # noqa: BLE001 - one failed publication must not stop the queue
+                self._log.error("failed to publish an event", job=job, kind=kind, exc_info=error)
+            finally:
+                self.pending.discard((job, kind, out.id))
+                self._queue.task_done()
+
+    async def all_done(self) -> None:
+        """Wait until all queued events have been published or dropped."""
+        await self._queue.join()
+
+    async def _publish(self, job: str, out: Publication, trace: str, reason: str, deadline: float) -> None:
+        started_ns = time.time_ns()
+        root = None if trace or out.opens is None else _root(job, out.opens, started_ns)
+        parent = root.trace if root else trace
+        try:
+            await self._bus.publish(
+                job, out.event, id=out.id, expect_last=out.expect_last, trace=parent, deadline=deadline
+            )
+        except ControlPlaneUnreachable:
+            if root:
+                root.send()  # The event may have been stored anyway, in which case others continue the trace.
+            raise
+        if root:
+            root.send()
+        about = {"job": job, "kind": kind_of(out.event), "id": out.id, "reason": reason}
+        telemetry.add(parent, self._span, started_ns, time.time_ns(), error=out.error, attributes=about)
+
+
+def _root(job: str, start: TraceStart, now: int) -> telemetry.Root:
+    # Clamp the start time, because the publisher's clock may be ahead of the local clock.
+    at = min(int(start.since * 1e9) or now, now)
+    return telemetry.Root(start.name, at=at, error=start.error, attributes={"job": job})

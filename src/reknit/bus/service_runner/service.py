@@ -1,0 +1,473 @@
+"""The event loop that runs a service's decision function (its reducer) and performs all I/O for it.
+
+Start a service with `run_process("shards", run_service(Service(name="shards", ...)))`.
+
+The events that a service publishes affect its state only when they are read back from the event log. Replaying the log
+therefore restores the state, and a service that was killed before publishing an event repeats the decision after a
+restart. Several instances can run concurrently, because events are deduplicated by ID and conflicts are resolved with
+compare-and-set.
+
+While the log is replayed at startup (`ReducerInput.live` is False), the reducer's outputs are discarded. They have
+either been published already or are produced again on the first timer tick. Duplicates of a pending output are ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import json
+import math
+import os
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+from reknit import telemetry
+from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_count
+from reknit._utils.periodic import until_next_period
+from reknit.bus.bus import Bus, Received
+from reknit.bus.follow import LogSubscription
+from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
+from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
+from reknit.job.run import lifecycle
+
+from .publish_queue import PublishQueue
+from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
+
+__all__ = [
+    "PING",
+    "Decision",
+    "Disconnected",
+    "Publication",
+    "ReducerInput",
+    "Runner",
+    "Service",
+    "Tick",
+    "run_process",
+    "run_service",
+]
+
+PING = "ping"
+JOB = "REKNIT_TRACE_JOB"
+"""Name of the environment variable that holds the job name for tracing, if a service serves only one job."""
+_CONNECT_TIMEOUT = 60.0
+_GC_THRESHOLDS = (20_000, 20, 50)
+"""Garbage collector thresholds for service processes, raised because their state has no reference cycles.
+
+In a large job, the defaults cause frequent full collections, each of which pauses the service.
+"""
+_SHUTDOWN_TIMEOUT = 2.0  # Seconds to finish pending publications and actions at shutdown.
+_MEASURE_EVERY = 30.0  # Seconds between two measurements of the broker's clock offset.
+_HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
+_TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
+_EARLY_TICK = 0.75  # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
+_FAILING = 60.0  # Seconds for which a reducer error appears in the service's health status.
+_REASON = 200  # Maximum length of the health status message.
+
+S = TypeVar("S")
+
+
+@dataclass(slots=True)
+class _Job(Generic[S]):
+    state: S
+    run: str = ""
+    ended: float = 0.0  # Time of the latest event since `job.finished`; 0 while the job is running.
+    last_reason: str = ""
+    actions: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
+    pending: set[Any] = field(default_factory=set)
+    worker: asyncio.Task[None] | None = None
+    alarm: asyncio.TimerHandle | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Service(Generic[S]):
+    """The definition of a control plane service: its decision function, the inputs it receives, and its actions."""
+
+    name: str  # The service's name, which is also the source of its events.
+    about: str  # A one-line description for service discovery.
+    initial: Callable[[str], S]  # Creates the initial state for a job name.
+    # The reducer. If it raises an exception, the error is logged and the state is left unchanged.
+    decide: Callable[[S, ReducerInput], Decision[S]]
+    areas: tuple[str, ...] | None = None  # The events that the reducer needs, which must include the area `job`.
+    # A service starts from an abridged log. If this is set, the whole log is then replayed in the background. The
+    # function receives a job's current state, at first with None, and later with the state after that replay.
+    with_history: Callable[[S, S | None], S] | None = None
+    tick: float = 0.125  # Seconds between ticks. The default is half the heartbeat interval.
+    # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick` replaces `tick`.
+    is_quiet: Callable[[S], bool] = lambda _state: False
+    quiet_tick: float = math.inf  # If this is infinite, quiet jobs need neither ticks nor heartbeats.
+    heartbeats: bool = False  # Whether to subscribe to heartbeats.
+    disconnects: bool = False  # Whether to subscribe to disconnect advisories, if the broker provides them.
+    # Performs one action from `Decision.do`. If it raises, the error is logged and the reducer may request it again.
+    act: Callable[[Bus, str, Any], Awaitable[None]] | None = None
+    span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
+    # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is connected.
+    beside: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
+
+
+async def run_service(service: Service[S]) -> None:
+    """Connect to the broker in `REKNIT_ENDPOINT`, and run a service until SIGTERM or SIGINT.
+
+    The service replies to `ping` requests with a JSON object that has the keys service, pid, ready, loading_history,
+    seq, jobs and errors.
+    """
+    name = service.name
+    log.setup(name)
+    telemetry.setup(f"reknit-{name}", instance=name, job=os.environ.get(JOB, ""))
+    gc.set_threshold(*_GC_THRESHOLDS)
+    ended = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        # Signal handlers need the main thread.
+        with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
+            loop.add_signal_handler(number, ended.set)
+    endpoint = from_env(ENDPOINT, Endpoint)
+    bus = await Bus.connect(endpoint, source=name, timeout=_CONNECT_TIMEOUT)
+    runner = Runner(service, bus)
+    bus.micro.announce(name, service.about, lambda: runner.health, runner.about)
+    try:
+        async with service.beside(bus, runner) if service.beside is not None else contextlib.nullcontext():
+            await runner.run(ended)
+    finally:
+        await bus.close()
+        telemetry.flush()
+
+
+def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
+    """Run a service as the main coroutine. On a `ReknitError`, print one line to stderr and exit with its code."""
+    try:
+        with log.non_blocking():
+            asyncio.run(service)
+    except ReknitError as error:
+        sys.stderr.write(f"{name}: {error}" + (f" ({error.hint})" if error.hint else "") + "\n")
+        sys.exit(error.exit_code)
+
+
+def to_reducer_input(received: Received, now: float, *, live: bool) -> ReducerInput:
+    """Convert an event received from the event log to the input of a service's decision function."""
+    return ReducerInput(
+        job=received.job,
+        event=received.event,
+        now=now,
+        seq=received.seq,
+        live=live,
+        trace=received.trace,
+        id=received.id,
+        source=received.source,
+        wall=received.time,
+        at=received.stored,
+    )
+
+
+class Runner(Generic[S]):
+    """Runs a control plane service on an existing broker connection. Most callers should use `run_service` instead."""
+
+    def __init__(self, service: Service[S], bus: Bus) -> None:
+        self._service = service
+        self._bus = bus
+        self._publications = PublishQueue(bus, f"{service.name}.{service.span}")
+        self._log = log.get("service")
+        self._jobs: dict[str, _Job[S]] = {}
+        self._live = False
+        self._seq = 0
+        self._record_seq = 0  # The sequence number of the latest record of the sample ledger.
+        self._history_task: asyncio.Task[None] | None = None
+        self._during_history: list[Received] | None = None  # The events that arrive while that task runs.
+        self._tasks = Tasks()
+        self.about: dict[str, Any] = {}  # Extra fields for the service's reply to a ping.
+        self._errors: Counter[str] = Counter()
+        self._failed_at = -math.inf
+        self._failure = ""
+        self._next_tick: asyncio.TimerHandle | None = None
+        self._quiet_since: float | None = None  # The time of the latest tick, if all jobs have been quiet since then.
+        self._has_been_busy = asyncio.Event()
+
+    @property
+    def ready(self) -> bool:
+        """Whether the service has finished replaying the event log at startup and is processing live events."""
+        return self._live
+
+    @property
+    def states(self) -> dict[str, S]:
+        """The service's current state for each job, by job name."""
+        return {name: job.state for name, job in self._jobs.items()}
+
+    @property
+    def health(self) -> tuple[str, str]:
+        """The service's health status (`passing` or `warning`) and an explanation."""
+        if not self._live:
+            return "warning", "replaying the event log"
+        if time.monotonic() - self._failed_at < _FAILING:
+            return "warning", f"failed to process an input: {self._failure}"[:_REASON]
+        jobs = sum(not job.ended for job in self._jobs.values())
+        return "passing", f"{format_count(jobs, 'job')} active"
+
+    async def run(self, ended: asyncio.Event) -> None:
+        """Run the service until `ended` is set, then wait briefly for queued events and actions to complete."""
+        await self._bus.serve(self._service.name, PING, self._reply_to_ping)
+        async with self._tasks:
+            self._tasks.start(self._publications.run())
+            starting, ending = self._tasks.start(self._subscribe()), self._tasks.start(ended.wait())
+            await asyncio.wait({starting, ending}, return_when=asyncio.FIRST_COMPLETED)
+            if starting.done():
+                starting.result()
+                self._tick()
+                self._tasks.start(self._clock_sync_loop())
+                self._log.info("ready", jobs=len(self._jobs), seq=self._seq)
+            await ending
+            starting.cancel()
+            self._live = False
+            self._schedule_tick(math.inf)
+            await self._drain()
+
+    async def _subscribe(self) -> None:
+        self._bus.on_new_log.append(self._forget_jobs)
+        subscription = await self._bus.follow(self._on_event, areas=self._service.areas, abridged=True)
+        if subscription.is_abridged and self._service.with_history is not None:
+            self._history_task = self._tasks.start(self._load_history(self._service.with_history))
+        self._bus.on_new_log.append(lambda: self._tasks.start(self._resume_after_replay(subscription)))
+        self._live = True
+        if self._service.heartbeats and self._service.quiet_tick < math.inf:
+            await self._subscribe_heartbeats()
+        elif self._service.heartbeats:
+            self._tasks.start(self._subscribe_heartbeats_when_busy())
+        if self._service.disconnects and not await self._bus.disconnects(self._on_disconnect):
+            self._log.warning("NATS disconnect advisories are unavailable; failure detection will not use them")
+
+    async def _load_history(self, with_history: Callable[[S, S | None], S]) -> None:
+        for job in self._jobs.values():
+            job.state = with_history(job.state, None)
+        complete = None
+        while complete is None:
+            try:
+                complete = await self._replay_all()
+            except ReknitError as error:
+                self._log.warning("failed to read the history of the jobs; will retry", reason=str(error))
+                await asyncio.sleep(_HISTORY_RETRY)
+        for name, job in self._jobs.items():
+            job.state = with_history(job.state, complete.get(name, job.state))
+        self._log.info("loaded the history of the jobs")
+
+    async def _replay_all(self) -> dict[str, S]:
+        """Return the states that result from the unabridged log, up to the latest event that has been delivered."""
+        replica = Runner(self._service, self._bus)
+        last_event = self._seq
+        last_record = self._record_seq
+        later: list[Received] = []
+
+        def replay(received: Received) -> None:
+            if received.seq <= (last_record if isinstance(received.event, StepsCommitted) else last_event):
+                replica._on_event(received)
+
+        self._during_history = later
+        try:
+            await self._bus.read(replay, areas=self._service.areas, deadline=math.inf)
+        finally:
+            self._during_history = None
+        for received in later:
+            replica._on_event(received)
+        return replica.states
+
+    def _expire(self, name: str) -> None:
+        job = self._jobs.get(name)
+        if job is not None and not lifecycle.is_open(job.run, over=bool(job.ended)):
+            self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        job = self._jobs.pop(name)
+        for pending in (job.worker, job.alarm):
+            if pending is not None:
+                pending.cancel()
+
+    def _forget_jobs(self) -> None:
+        """Discard everything that was derived from an earlier event log."""
+        self._log.info("the broker has a new event log; reading it from the start")
+        self._live = False
+        self._schedule_tick(math.inf)
+        self._publications.clear()
+        if self._history_task is not None:
+            self._history_task.cancel()
+        for name in list(self._jobs):
+            self._forget(name)
+
+    async def _resume_after_replay(self, subscription: LogSubscription) -> None:
+        await subscription.caught_up.wait()
+        self._live = True
+        self._tick()
+
+    async def _subscribe_heartbeats(self) -> None:
+        await self._bus.subscribe_heartbeats(lambda job, heartbeat: self._dispatch(self._local_input(job, heartbeat)))
+
+    async def _subscribe_heartbeats_when_busy(self) -> None:
+        await self._has_been_busy.wait()
+        await self._subscribe_heartbeats()
+
+    # ------------------------------------------------------------------------------------------------------ inputs
+
+    def _on_event(self, received: Received) -> None:
+        if self._during_history is not None:
+            self._during_history.append(received)
+        if isinstance(received.event, StepsCommitted):
+            self._record_seq = received.seq
+        else:
+            self._seq = received.seq
+        if isinstance(received.event, JobExpired):
+            self._expire(received.job)
+            return
+        input_ = to_reducer_input(received, time.monotonic(), live=self._live)
+        self._dispatch(input_)
+        job = self._jobs.get(received.job)
+        if job is not None:
+            event, over = received.event, bool(job.ended)
+            if isinstance(event, JobSubmitted) and lifecycle.is_run_start(event, job.run, over=over):
+                job.run, job.ended = event.run, 0.0
+            elif over or (isinstance(event, JobFinished) and lifecycle.is_run_end(event, job.run, over=over)):
+                job.ended = input_.now
+
+    def _on_disconnect(self, client_id: int, name: str) -> None:
+        for job in list(self._jobs):
+            self._dispatch(self._local_input(job, Disconnected(client_id, name)))
+
+    def _local_input(self, job: str, what: AnyHeartbeat | Tick | Disconnected) -> ReducerInput:
+        """Wrap a heartbeat, timer tick or disconnect notification as an input for the service's decision function."""
+        now = time.monotonic()
+        return ReducerInput(job, what, now, at=now + self._bus.ahead)
+
+    def _tick(self) -> None:
+        now, self._quiet_since = time.monotonic(), None
+        active = {name: job for name, job in self._jobs.items() if not job.ended or now - job.ended < _TICKS_AFTER_END}
+        for name in active:
+            self._dispatch(self._local_input(name, Tick()))
+        if all(self._service.is_quiet(job.state) for job in active.values()):
+            self._quiet_since = now
+            self._schedule_tick(self._service.quiet_tick)
+        else:
+            self._tick_promptly()
+
+    def _tick_promptly(self) -> None:
+        self._quiet_since = None
+        self._has_been_busy.set()
+        self._schedule_tick(until_next_period(time.monotonic(), self._service.tick))
+
+    def _schedule_tick(self, seconds: float) -> None:
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+        self._next_tick = asyncio.get_running_loop().call_later(seconds, self._tick) if seconds < math.inf else None
+
+    async def _clock_sync_loop(self) -> None:
+        while True:
+            await asyncio.sleep(_MEASURE_EVERY)
+            with contextlib.suppress(ReknitError):  # If the broker is down, the next iteration retries.
+                await self._bus.measure()
+
+    def _dispatch(self, input_: ReducerInput) -> None:
+        job = self._jobs.get(input_.job)
+        try:
+            if job is None:
+                job = self._jobs[input_.job] = _Job(self._service.initial(input_.job))
+            decision = self._service.decide(job.state, input_)
+        except Exception as error:  # noqa: BLE001 - an error in one job must not affect the other jobs
+            self._count_error(input_, error)
+            return
+        job.state = decision.state
+        if not input_.live or not self._live:
+            return
+        if self._quiet_since is not None and not self._service.is_quiet(job.state):
+            self._tick_promptly()
+        elif self._quiet_since is not None and input_.now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick:
+            self._quiet_since = None
+            self._schedule_tick(0.0)
+        if decision.wake is not None:
+            self._wake(input_.job, job, decision.wake)
+        queued = [self._queue_publication(input_, out, decision.reason) for out in decision.out]
+        queued += [self._queue_action(input_.job, job, action) for action in decision.do]
+        if decision.reason and (any(queued) or decision.reason != job.last_reason):
+            job.last_reason = decision.reason
+            self._log.info(decision.reason, job=input_.job)
+
+    def _wake(self, name: str, job: _Job[S], seconds: float) -> None:
+        """Schedule an extra call of the service's decision function for a job, unless an earlier one is scheduled."""
+        loop = asyncio.get_running_loop()
+        if job.alarm is not None:
+            if job.alarm.when() <= loop.time() + seconds:
+                return
+            job.alarm.cancel()
+        job.alarm = loop.call_later(seconds, self._on_alarm, name, job)
+
+    def _on_alarm(self, name: str, job: _Job[S]) -> None:
+        job.alarm = None
+        if self._live:
+            self._dispatch(self._local_input(name, Tick()))
+
+    def _count_error(self, input_: ReducerInput, error: Exception) -> None:
+        what = f"{input_.job}: {type(error).__name__}: {error}"
+        self._failed_at, self._failure = time.monotonic(), what
+        self._errors[what] += 1
+        count = self._errors[what]
+        if count == 1 or count % 1000 == 0:
+            self._log.error(
+                "failed to process an input; the state is unchanged",
+                job=input_.job,
+                input=type(input_.event).__name__,
+                seq=input_.seq,
+                count=count,
+                exc_info=error,
+            )
+
+    # ----------------------------------------------------------------------------------------------------- outputs
+
+    def _queue_publication(self, input_: ReducerInput, out: Publication, reason: str) -> bool:
+        return self._publications.enqueue(input_.job, out, out.trace or ("" if out.opens else input_.trace), reason)
+
+    def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
+        if self._service.act is None or action in job.pending:
+            return False
+        job.pending.add(action)
+        job.actions.put_nowait(action)
+        if job.worker is None:
+            job.worker = self._tasks.start(self._action_loop(name, job))
+        return True
+
+    async def _action_loop(self, name: str, job: _Job[S]) -> None:
+        assert self._service.act is not None
+        while True:
+            action = await job.actions.get()
+            try:
+                await self._service.act(self._bus, name, action)
+            except Exception as error:  # noqa: BLE001 - a failed action must not block later actions
+                self._log.error("action failed", job=name, action=type(action).__name__, exc_info=error)
+            finally:
+                job.pending.discard(action)
+                job.actions.task_done()
+
+    async def _drain(self) -> None:
+        pending = [self._publications.all_done(), *(job.actions.join() for job in self._jobs.values())]
+        try:
+            async with asyncio.timeout(_SHUTDOWN_TIMEOUT):
+                await asyncio.gather(*pending)
+                await self._bus.flush(_SHUTDOWN_TIMEOUT)
+        except (TimeoutError, ReknitError):
+            self._log.warning("shut down before all events were published", left=self._publications.waiting)
+
+    async def _reply_to_ping(self, _request: bytes) -> bytes:
+        return json.dumps(
+            {
+                "service": self._service.name,
+                "pid": os.getpid(),
+                "ready": self._live,
+                "loading_history": self._history_task is not None and not self._history_task.done(),
+                "seq": self._seq,
+                "jobs": sorted(self._jobs),
+                "errors": sum(self._errors.values()),
+                **self.about,
+            }
+        ).encode()

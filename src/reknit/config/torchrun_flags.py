@@ -1,0 +1,214 @@
+"""Interprets torchrun's flags with torchrun's precedence. All functions are pure.
+
+See docs/reference/torchrun-flags.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import math
+import re
+import signal
+from typing import Any
+
+from reknit._utils.errors import UsageError
+from reknit.config.address import join
+from reknit.config.child_process_env import RankOptions
+from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
+from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
+from reknit.events.job import JOIN_TIMEOUT
+from reknit.events.subjects import MAX_NAME
+
+_DEFAULT_PORT = 29400
+_NO_EFFECT = {
+    "monitor_interval": "reknit is notified as soon as a rank exits",
+    "start_method": "reknit starts every rank as its own program",
+    "event_log_handler": "use `reknit events` to read the job's events",
+    "logs_specs": "reknit always uses torchrun's default log layout",
+}
+_CONF_TYPES: dict[str, Any] = {
+    "join_timeout": NonNegativeFloat,
+    "timeout": PositiveFloat,
+    "last_call_timeout": NonNegativeFloat,
+    "is_host": bool,
+}
+_SHORT_BOOLEANS = {"t": "true", "y": "true", "f": "false", "n": "false"}
+_TORCHRUN_FLAGS = (
+    *(field.name.replace("_", "-") for field in dataclasses.fields(TorchrunSettings)),
+    *("nnodes", "nproc-per-node", "max-restarts", "local-addr", "shutdown-timeout"),
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rendezvous:
+    """The address and options of the rendezvous through which the nodes of a job find each other."""
+
+    host: str
+    port: int
+    is_host: bool | None = None  # Whether this node starts the broker. With None, the address decides.
+    timeout: float = JOIN_TIMEOUT  # Seconds to wait for the broker; may be infinite.
+
+    def __str__(self) -> str:
+        return join(self.host, self.port)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TorchrunConfig:
+    """The job name, rendezvous address and rank options that result from the torchrun flags of ``reknit run``."""
+
+    job: str  # The job name from --job or --rdzv-id; empty if neither applies.
+    module: bool
+    rendezvous: Rendezvous | None  # None if the job has one node, or finds its broker through reknit's own flags.
+    ranks: RankOptions
+    last_call: float
+    join_timeout: float  # 0 means no limit.
+    notes: tuple[str, ...]  # One line for each flag that was given and has no effect.
+
+
+def full_name(typed: str) -> str:
+    """Expand an abbreviated flag such as ``nnode`` to its full name. Like torchrun, also accept underscores."""
+    name = typed.replace("_", "-")
+    matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
+    is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
+    return matches[0] if len(matches) == 1 and not is_exact else name
+
+
+def name_from(text: str, suffix: str = "") -> str:
+    """Convert arbitrary text to a valid job name. If the text must be altered, a hash is appended to keep it unique.
+
+    If `suffix` is given, it is always appended, in place of the hash.
+    """
+    name = re.sub(r"[^A-Za-z0-9_-]", "-", text).lstrip("-_")
+    if not suffix and name == text and 0 < len(name) <= MAX_NAME:
+        return name
+    suffix = suffix or hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:6]
+    return f"{name.rstrip('-_')[: MAX_NAME - len(suffix) - 1] or 'job'}-{suffix}"
+
+
+def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
+    """Derive the job name, rendezvous address and rank options from the torchrun flags in `settings`.
+
+    ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a random ID.
+    """
+    flags = settings.torchrun
+    no_python, module = flags.no_python and not flags.run_path, flags.module and not flags.run_path
+    if no_python and module:
+        raise UsageError("--no-python cannot be combined with --module", hint="remove one of the two flags")
+    conf, unknown_keys = _parse_conf(flags.rdzv_conf)
+    static = flags.rdzv_backend == "static" and not flags.standalone
+    address = _address(settings)
+    rdzv_id = "" if flags.standalone else flags.rdzv_id
+    single_node = settings.job.nnodes.most == 1
+    generates_id = flags.standalone or (
+        single_node and static and not (flags.rdzv_endpoint or settings.given("master_port"))
+    )
+    node_rank = flags.node_rank if static else -1
+    join_timeout = conf.get("join_timeout", conf.get("timeout", JOIN_TIMEOUT))
+    rendezvous = None
+    if address is not None and address[1] and not single_node and not settings.control.nats:
+        is_host = node_rank == 0 if node_rank >= 0 else conf.get("is_host")
+        rendezvous = Rendezvous(*address, is_host, join_timeout or math.inf)
+        if static:
+            node_rank = max(node_rank, 0)  # This is torchrun's default.
+    ranks = RankOptions(
+        run_id=rdzv_id or (unique_id if generates_id else "none"),
+        role=flags.role,
+        node_rank=node_rank,
+        master_port=address[1] if address is not None and single_node and static and not generates_id else 0,
+        no_python=no_python,
+        virtual_local_rank=flags.virtual_local_rank,
+        numa_binding=flags.numa_binding,
+        log_dir=flags.log_dir,
+        redirects=_parse_streams(flags.redirects),
+        tee=_parse_streams(flags.tee),
+        local_ranks_filter=tuple(map(int, split_list(flags.local_ranks_filter))),
+        duplicate_stdout_filters=_parse_filters(flags.duplicate_stdout_filters),
+        duplicate_stderr_filters=_parse_filters(flags.duplicate_stderr_filters),
+        stop_signals=_parse_signals(flags.signals_to_handle),
+        tf_config=settings.job.tf_config,
+    )
+    last_call = settings.job.last_call
+    return TorchrunConfig(
+        job=settings.job.job or (name_from(rdzv_id) if rdzv_id else ""),
+        module=module,
+        rendezvous=rendezvous,
+        ranks=ranks,
+        last_call=last_call if settings.given("last_call") else conf.get("last_call_timeout", last_call),
+        join_timeout=join_timeout,
+        notes=_notes(settings, unknown_keys),
+    )
+
+
+def _address(settings: Settings) -> tuple[str, int] | None:
+    """Return torchrun's rendezvous address, or None if the command does not use one."""
+    flags = settings.torchrun
+    if flags.standalone:
+        return None
+    if flags.rdzv_endpoint or flags.rdzv_backend != "static":
+        return parse_endpoint(flags.rdzv_endpoint or "localhost")
+    # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet through the job's name.
+    is_default_node = settings.job.nnodes.least > 1 and not settings.job.job
+    if is_default_node or any(map(settings.given, ("node_rank", "master_addr", "master_port"))):
+        return flags.master_addr.strip("[]"), flags.master_port
+    return None
+
+
+def parse_endpoint(endpoint: str) -> tuple[str, int]:
+    """Parse a value of ``--rdzv-endpoint`` (``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``) into a host and a port."""
+    match = re.fullmatch(r"(?:\[([\w.:]+)\]|([\w.:-]+?))(?::(\d{1,5}))?", endpoint.strip())
+    if match is None or int(match[3] or 0) > 65535 or (":" in (match[2] or "") and not match[3]):
+        raise UsageError(
+            f"invalid --rdzv-endpoint {endpoint.rpartition('@')[2]!r}: expected HOST or HOST:PORT",
+            hint="to use a NATS broker that is already running, pass its address to --nats",
+        )
+    return match[1] or match[2], int(match[3] or _DEFAULT_PORT)
+
+
+def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
+    """Parse ``--rdzv-conf`` into a dict of the supported options and a list of the unsupported keys."""
+    options, unknown = {}, []
+    for item in split_list(text):
+        key, value = (part.strip() for part in item.split("=", 1))
+        if key not in _CONF_TYPES:
+            unknown.append(key)
+            continue
+        try:
+            options[key] = convert(_SHORT_BOOLEANS.get(value.lower(), value), _CONF_TYPES[key])
+        except InvalidValueError as error:
+            raise UsageError(f"invalid --rdzv-conf: {key} {error}, not {value!r}") from None
+    return options, unknown
+
+
+def _parse_streams(text: str) -> dict[int, int]:
+    items = (item.rpartition(":") for item in text.split(","))
+    return {int(rank or -1): int(mask) for rank, _, mask in items if mask not in ("", "0")}
+
+
+def _parse_filters(text: str) -> tuple[str, ...]:
+    """Split a comma-separated list of log filters. A double comma stands for a literal comma."""
+    return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")) if text else ()
+
+
+def _parse_signals(text: str) -> tuple[int, ...]:
+    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*split_list(text), "SIGTERM", "SIGINT")))
+
+
+def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
+    flags, reasons = settings.torchrun, dict(_NO_EFFECT)
+    master = ("master_addr", "master_port")
+    if flags.standalone:
+        overridden = ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "node_rank", *master)
+        reasons |= dict.fromkeys(overridden, "--standalone overrides it")
+    elif flags.rdzv_backend != "static":
+        reasons |= dict.fromkeys(("node_rank", *master), "it applies only to --rdzv-backend static")
+        if flags.rdzv_backend != "c10d":
+            reasons["rdzv_backend"] = "reknit starts its own broker at --rdzv-endpoint, so that port must be free"
+    elif flags.rdzv_endpoint:
+        reasons |= dict.fromkeys(master, "--rdzv-endpoint overrides it")
+    if settings.control.nats and settings.job.nnodes.most > 1:
+        reasons |= dict.fromkeys(("rdzv_endpoint", *master), "the nodes meet at the broker of --nats")
+    notes = [f"{flag_of(name)} has no effect: {reason}" for name, reason in reasons.items() if settings.given(name)]
+    if unknown_conf_keys:
+        notes.append(f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads {', '.join(_CONF_TYPES)}")
+    return tuple(notes)

@@ -1,0 +1,1 @@
+"""Starts, finds and supervises the control plane, which is either embedded or external."""

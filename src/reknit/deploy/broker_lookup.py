@@ -1,0 +1,234 @@
+"""Finds a job's broker: the one given with `--nats`, the one of `reknit up`, or the job's own.
+
+Commands that inspect a job use `with reading(home, job) as (endpoint, live): ...`. `reknit run` and `reknit up` lock a
+control directory themselves and call `start_broker`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+import urllib.parse
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit.config.address import join
+from reknit.config.address_family import loopback
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import ControlDirectory, Home, JobDirectory, lock, read_endpoint
+from reknit.security.key_file import read_key
+
+from .embedded_broker import Broker, Credentials
+
+DEFAULT_PORT = 4222
+READ = "read"  # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
+READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
+
+
+def given(nats: str, replicas: int = 0) -> Endpoint:
+    """Parse the value of `--nats` into the URL and credentials of a NATS broker.
+
+    Args:
+        nats: An address, comma-separated addresses of one cluster, an endpoint.json, or a credentials file.
+        replicas: Number of brokers that store each event. 0 uses the value in the file, or else the default.
+
+    Raises:
+        UsageError: If the address or file is invalid.
+    """
+    file = Path(nats.removeprefix("@"))
+    if nats.startswith("@") or nats.endswith(".json"):
+        endpoint = _endpoint_in_credentials(file) or read_endpoint(file)
+        if not file.exists():
+            raise UsageError(
+                f"{file} does not exist",
+                hint="set --nats to a broker's address, or to the endpoint.json in a job's directory",
+            )
+        if endpoint is None:
+            raise UsageError(
+                f"{file} is not an endpoint file", hint="set --nats to the endpoint.json in a job's directory"
+            )
+        return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
+    brokers = [_parse_address(part.strip()) for part in nats.split(",")]
+    logins = {(broker.user, broker.password) for broker in brokers} - {("", "")}
+    if len(logins) > 1:
+        raise UsageError(
+            f"{_without_credentials(nats)!r} names several brokers with different credentials",
+            hint="all brokers of a cluster accept the same user; include the credentials in only one address",
+        )
+    user, password = next(iter(logins), ("", ""))
+    url = ",".join(broker.url for broker in brokers)
+    endpoint = Endpoint(url=url, user=user, password=password, replicas=replicas)
+    # The user name matches the configuration in infra/nats.
+    if system := os.environ.get("REKNIT_NATS_SYSTEM_PASSWORD"):
+        return msgspec.structs.replace(endpoint, system_user="system", system_password=system)
+    return endpoint
+
+
+def _endpoint_in_credentials(file: Path) -> Endpoint | None:
+    """Return the broker endpoint that a credentials file specifies, or None if `file` is not a credentials file."""
+    path = str(file.absolute())
+    try:
+        if b'"credentials"' not in file.read_bytes():
+            return None
+    except OSError:
+        return None
+    if file.stat().st_mode & 0o007:
+        raise UsageError(
+            f"the credentials file {file} is accessible to all users of this machine",
+            hint=f"restrict its permissions with `chmod 600 {file}`",
+        )
+    if not read_key(path).url:
+        raise UsageError(
+            f"the credentials file {file} has no broker address",
+            hint="create a new file with `reknit secure node NAME`",
+        )
+    return Endpoint(url=read_key(path).url, key=path)
+
+
+def _parse_address(nats: str) -> Endpoint:
+    """Parse the address of a single broker."""
+    url = urllib.parse.urlsplit(nats if "://" in nats else f"nats://{nats}")
+    try:
+        port = url.port or DEFAULT_PORT
+    except ValueError:
+        port = -1
+    known = url.scheme in {"nats", "tls"} and bool(url.hostname) and not url.path.strip("/")
+    if not known or url.hostname is None or port < 0 or any(c.isspace() for c in nats):
+        raise UsageError(
+            f"invalid broker address {_without_credentials(nats)!r}",
+            hint="use nats://user:password@host:port or host:port, and separate the brokers of a cluster with commas",
+        )
+    return Endpoint(
+        url=f"{url.scheme}://{join(url.hostname, port)}",
+        user=urllib.parse.unquote(url.username or ""),
+        password=urllib.parse.unquote(url.password or ""),
+    )
+
+
+def _without_credentials(nats: str) -> str:
+    return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
+
+
+def store_id(directory: ControlDirectory, what: str = "password") -> str:
+    """Return a value that identifies a broker's data directory, or an empty string if the directory has no data.
+
+    The value is the field `what` of the `credentials.json` in that directory.
+    """
+    try:
+        return str(json.loads((directory.store / "credentials.json").read_text())[what])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
+
+
+def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
+    """Return the local directory that stores the job's event log, or None if the job uses an external broker."""
+    endpoint = job.endpoint()
+    what = "server_name" if endpoint is not None and (endpoint.key or endpoint.store) else "password"
+    known = (endpoint.store or endpoint.password) if endpoint is not None else ""
+    if known and known == store_id(home.up, what):
+        return home.up
+    own = store_id(job, what)
+    if own and (endpoint is None or known == own):
+        return job
+    return None
+
+
+def start_broker(
+    directory: ControlDirectory,
+    *,
+    port: int = 0,
+    host: str = "",
+    any_port: bool = False,
+    credentials: Credentials | None = None,
+    temporary: bool = False,
+    ping_interval: int = 1,
+) -> Broker:
+    """Start a NATS broker that stores its data in `directory`. The caller must hold the directory's lock.
+
+    Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is also selected if
+    the previous port is in use. A `temporary` broker always selects a free port, and does not save it.
+    """
+    wait_for_store(directory.store)
+    secure = Home(directory.home).secure
+    broker = Broker(
+        directory.store,
+        port,
+        host=host or loopback(),
+        die_with_parent=True,
+        secure=secure if secure.exists() else None,
+        credentials=credentials,
+        temporary=temporary,
+        ping_interval=ping_interval,
+    )
+    try:
+        broker.start()
+    except UsageError:
+        port_file = directory.store / "port"
+        if port or not any_port or not port_file.is_file():
+            raise
+        port_file.unlink()
+        broker.start()
+    return broker
+
+
+def wait_for_store(store: Path) -> None:
+    """Wait up to 5 seconds for a previous broker process to exit and unlock the data directory `store`."""
+    try:
+        fd = os.open(store / "lock", os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        return
+    try:
+        lock(fd, 5.0)
+    finally:
+        os.close(fd)
+
+
+@contextlib.contextmanager
+def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
+    """Yield the endpoint of the broker with the job's event log, and whether that broker was already running.
+
+    If the broker is not running, a temporary one is started for the duration of the context.
+    """
+    directory = store_directory(home, job)
+    if directory is None:
+        endpoint = job.endpoint()
+        if endpoint is None:
+            raise ControlPlaneUnreachable(
+                f"cannot find the event log of job {job.name!r}", hint="set --nats to the address of the job's broker"
+            )
+        yield endpoint, True
+        return
+    with directory.control(READ, wait=0.3) as acquired:
+        if acquired:
+            with _temporary_broker(directory) as endpoint:
+                yield endpoint, False
+            return
+    with contextlib.ExitStack() as stack:
+        deadline = time.monotonic() + READER_TIMEOUT
+        while directory.holder().startswith(READ):
+            if stack.enter_context(directory.control(READ, wait=0.2)):
+                yield stack.enter_context(_temporary_broker(directory)), False
+                return
+            if time.monotonic() > deadline:
+                raise ControlPlaneUnreachable(f"the event log of job {job.name!r} is locked by {directory.holder()}")
+        live = directory.endpoint()
+        if live is None:
+            raise ControlPlaneUnreachable(
+                f"the broker of {directory.path} is starting or stopping", hint="try again in a moment"
+            )
+        yield live, True
+
+
+@contextlib.contextmanager
+def _temporary_broker(directory: ControlDirectory) -> Iterator[Endpoint]:
+    # Running nodes must not reconnect to this broker, which has no services and exits with the command.
+    broker = start_broker(directory, temporary=True)
+    try:
+        yield broker.endpoint
+    finally:
+        broker.stop()

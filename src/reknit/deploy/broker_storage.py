@@ -1,0 +1,259 @@
+"""Keeps the embedded broker's event log writable while the state directory is full or hangs.
+
+See docs/design/state-directory.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import os
+import shutil
+import tempfile
+import time
+from pathlib import Path
+
+import xxhash
+
+from reknit._utils import state_files
+from reknit._utils.atomic_file import DurableFile, make_directory, own_directory
+from reknit._utils.background_writer import BackgroundWriter
+from reknit.bus.streams import LEDGER
+from reknit.config.home import lock
+
+from ._nats_server_compat import has_known_layout, log_files
+
+SERVER_LOG = "nats.log"
+RESERVE_BYTES = 8 << 20  # Enough for the events of three restarts of 512 ranks.
+_RESERVE_INTERVAL = 300.0  # Seconds between two attempts to replace a reserve that was used.
+_MIN_FREE_BYTES = 1 << 20  # The space with which a restart of nats-server is worthwhile.
+_MIN_LOCAL_BYTES = 256 << 20  # The free space that TMPDIR needs in addition to the existing event log.
+_FINAL_COPY_TIMEOUT = 15.0
+
+
+class BrokerStorage:
+    """The directory in which nats-server works, and the lasting copy of its event log in `store`.
+
+    Attributes:
+        directory: A working directory in TMPDIR, or `store` itself.
+        copy_error: Why the latest copy to `store` failed, or None if it succeeded.
+    """
+
+    def __init__(self, store: Path) -> None:
+        self.directory = store
+        self.copy_error: str | None = None
+        self._store = store
+        self._record = store / "working-directory"
+        self._is_recorded = False
+        self._reserve = store / "reserve"
+        self._reserve_due = time.monotonic()
+        # A copy of the state directory has the same record, but must not use the same working directory.
+        self._prefix = f"reknit-broker-{xxhash.xxh32_hexdigest(os.fsencode(store.resolve()))}-"
+        self._copy: LogCopy | None = None
+        self._writer = BackgroundWriter("event-log-copy")
+        self._resources = contextlib.ExitStack()
+
+    def open(self) -> None:
+        """Select and prepare the directory for nats-server. The caller must hold the lock of the store."""
+        if self._copy is not None and self._is_complete(self.directory):
+            return
+        self._release()
+        working = self._leftover()
+        self._is_recorded = working is not None
+        if working is None:
+            self._record.unlink(missing_ok=True)  # The directory that it names is about to become outdated.
+            working = self._create()
+        if working is None:
+            return
+        descriptor = os.open(working, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._resources.callback(os.close, descriptor)
+        with contextlib.suppress(OSError):
+            lock(descriptor)  # systemd-tmpfiles does not delete old files in a locked directory.
+        self.directory = working
+        self._copy = LogCopy(working, self._store)
+        with contextlib.suppress(OSError):  # The next copy tries again, and reports the error.
+            self._claim_store(working)
+
+    def maintain(self) -> None:
+        """Start to copy new events and to replace a missing reserve, unless that is still in progress."""
+        if self._writer.idle:
+            self._writer.submit(self._copy_events)
+            self._writer.submit(self._replace_reserve)
+
+    def free_space(self) -> bool:
+        """Delete the reserve, and return whether a restarted nats-server would find space."""
+        self._delete_reserve()
+        return _has_space(self.directory) or _has_space(self._store)
+
+    def close(self) -> str | None:
+        """Copy the remaining events after nats-server has exited. Return a warning if that fails."""
+        working = self.directory
+        self._writer.submit(self._delete_reserve)
+        self._writer.submit(self._copy_events)
+        has_finished = self._writer.flush(_FINAL_COPY_TIMEOUT)
+        self._release()
+        if working == self._store:
+            return None
+        cause = self.copy_error if has_finished else "the file system is not responding"
+        if not has_known_layout(working):
+            return f"the event log remains in {working}, because this nats-server uses an unknown file layout"
+        if cause is None:
+            shutil.rmtree(working, ignore_errors=True)
+            return None
+        return (
+            f"failed to copy the latest events to {self._store}: {cause}; they remain in {working}, and "
+            "`reknit status` on this machine copies them once the state directory works"
+        )
+
+    def _release(self) -> None:
+        self._resources.close()
+        self._copy = None
+        self.directory = self._store
+
+    def _leftover(self) -> Path | None:
+        """Return the working directory of the store's previous broker, if it still exists on this machine."""
+        with contextlib.suppress(OSError):
+            working = Path(os.fsdecode(self._record.read_bytes()))
+            if working.name.startswith(self._prefix) and self._is_complete(working):
+                return own_directory(working)
+        return None
+
+    def _is_complete(self, working: Path) -> bool:
+        """Return False if a cleanup of TMPDIR has deleted a working directory or a part of its event log."""
+        return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
+
+    def _create(self) -> Path | None:
+        """Copy the event log to a new directory in TMPDIR. Return None if TMPDIR is no better than the store."""
+        with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
+            parent = Path(tempfile.gettempdir())
+            if parent.stat().st_dev == self._store.stat().st_dev:
+                return None
+            working = Path(tempfile.mkdtemp(prefix=self._prefix, dir=parent))
+            on_failure.callback(shutil.rmtree, working, ignore_errors=True)
+            LogCopy(self._store, working).update()
+            if shutil.disk_usage(working).free >= _MIN_LOCAL_BYTES and _has_space(working):
+                on_failure.pop_all()
+                return working
+        return None
+
+    def _claim_store(self, working: Path) -> None:
+        """Record the working directory, or raise `OSError` if a broker on another machine has replaced the record."""
+        if not self._is_recorded:
+            with DurableFile(self._record, 0o600) as file:
+                file.write(os.fsencode(working))
+            self._is_recorded = True
+        elif self._record.read_bytes() != os.fsencode(working):
+            raise OSError(errno.EBUSY, "another broker has taken over the directory")
+
+    def _copy_events(self) -> None:
+        copy = self._copy
+        if copy is None:
+            return
+        try:
+            if copy.is_outdated():
+                self._claim_store(copy.source)
+                copy.update()
+            self.copy_error = None
+        except OSError as error:
+            self.copy_error = error.strerror or str(error)
+            if state_files.is_out_of_space(error):
+                self._delete_reserve()
+
+    def _delete_reserve(self) -> None:
+        self._reserve_due = time.monotonic() + _RESERVE_INTERVAL
+        with contextlib.suppress(OSError):
+            self._reserve.unlink()
+
+    def _replace_reserve(self) -> None:
+        if time.monotonic() < self._reserve_due:
+            return
+        self._reserve_due = time.monotonic() + _RESERVE_INTERVAL
+        # The reserve must not itself fill the file system.
+        if self._reserve.exists() or shutil.disk_usage(self._store).free < 2 * RESERVE_BYTES:
+            return
+        with DurableFile(self._reserve, 0o600) as file:
+            file.write(os.urandom(RESERVE_BYTES))  # A file system with compression would not store zeros.
+
+
+def _has_space(directory: Path) -> bool:
+    try:
+        state_files.probe(directory, _MIN_FREE_BYTES)
+    except OSError:
+        return False
+    return True
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Contents:
+    size: int
+    digest: int
+
+    @classmethod
+    def of(cls, data: bytes) -> _Contents:
+        return cls(len(data), xxhash.xxh3_128_intdigest(data))
+
+
+def _role(metadata_file: Path) -> tuple[bool, str]:
+    """Return what a file has in common with its counterpart in a new incarnation of the same stream."""
+    return metadata_file.parent.name.startswith(LEDGER.prefix), metadata_file.name
+
+
+class LogCopy:
+    """Copies the event log of a nats-server, which may be running, from one directory to another.
+
+    The server appends to numbered block files. They are copied in order, so an interrupted copy resembles the disk of a
+    server that has crashed. The server rebuilds its indexes from the blocks, and discards an incomplete last event.
+    """
+
+    def __init__(self, source: Path, destination: Path) -> None:
+        self.source = source
+        self._destination = destination
+        self._versions: dict[Path, tuple[int, int]] = {}  # The size and modification time of each copied file.
+        self._contents: dict[Path, _Contents] = {}
+
+    def is_outdated(self) -> bool:
+        """Return whether the source has changed since the last update, without using the destination."""
+        return self._current_versions() != self._versions
+
+    def update(self) -> None:
+        """Copy what has changed since the last update. Raise `OSError` at the first failure."""
+        versions = self._current_versions()
+        removed = self._versions.keys() - versions.keys()
+        remaining = {_role(name) for name in versions}
+        if any(name.stem == "meta" and _role(name) not in remaining for name in removed):
+            raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
+        for name in removed:
+            (self._destination / name).unlink(missing_ok=True)
+            self._contents.pop(name, None)
+            del self._versions[name]
+        for name, version in versions.items():
+            if self._versions.get(name) != version:
+                self._copy_file(name)
+                self._versions[name] = version
+
+    def _current_versions(self) -> dict[Path, tuple[int, int]]:
+        versions = {}
+        for name in (*log_files(self.source), Path(SERVER_LOG)):
+            with contextlib.suppress(FileNotFoundError):
+                status = (self.source / name).stat()
+                versions[name] = (status.st_size, status.st_mtime_ns)
+        return versions
+
+    def _copy_file(self, name: Path) -> None:
+        data = (self.source / name).read_bytes()
+        target = self._destination / name
+        present = self._contents.pop(name, None)  # After a failed write, the contents are unknown.
+        if present is None and target.exists():
+            present = _Contents.of(target.read_bytes())
+        if present is None or present != _Contents.of(data[: present.size]):
+            make_directory(target.parent, 0o700)
+            with DurableFile(target, 0o600) as replacement:
+                replacement.write(data)
+        elif len(data) > present.size:
+            with target.open("r+b") as file:
+                file.seek(present.size)
+                file.write(data[present.size :])
+                file.flush()
+                os.fsync(file.fileno())
+        self._contents[name] = _Contents.of(data)

@@ -1,0 +1,406 @@
+"""Starts, finds and supervises the NATS broker and the services for a launcher (a `reknit run` process).
+
+The process that starts a broker also runs the four services: one launcher of the job in an embedded control plane, or
+`reknit up`. Every other launcher only connects, and reports the services that do not respond.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+
+from reknit._utils import output, state_files
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
+from reknit._utils.prctl import with_parent_death_signal
+from reknit.bus.bus import Bus
+from reknit.bus.service_runner.service import JOB, PING
+from reknit.config import child_process_env
+from reknit.config.address import join
+from reknit.config.address_family import loopback
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
+from reknit.config.resolve import MONITOR_PORT_FILE
+from reknit.security.dashboard_token import TOKEN_FILE
+
+from . import broker_lookup
+from .dashboard_url import read_token, with_token
+from .embedded_broker import Broker, Credentials
+from .job_reader import ping_all
+from .process_supervisor import ProcessSupervisor, module
+
+SERVICES = ("membership", "shards", "checkpoint", "monitor")
+DASHBOARD_PORT_FILE = "monitor.port"
+MAX_MISSED_PINGS = 10
+"""Consecutive pings without a reply after which a service is restarted, or reported if it is external.
+
+A duration would also count the time for which the launcher itself was blocked or suspended.
+"""
+_STOP_TIMEOUT = 30.0  # Seconds for stopping the broker, copying its last events and releasing its lock.
+PING_INTERVAL = 1.0
+_HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services have replied to the last ping.
+_PING_TIMEOUT = 0.8
+_MAX_RETRY_PAUSE = 5.0
+_RESTART_MODE_BROKER_PING_INTERVAL = 5
+"""Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
+_JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
+_NOTICE_DELAY = 5.0  # Seconds of waiting for an external membership service after which a warning is printed.
+_START_SERVICES_HINT = f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
+_TRACES = "REKNIT_TRACE_DIR"
+_TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
+
+Notify = Callable[[str, bool], None]  # Receives a message, and whether it is a warning.
+
+
+@dataclasses.dataclass(slots=True)
+class _Service:
+    has_replied: bool = False
+    missed_pings: int = 0
+
+
+class ControlPlane:
+    """The broker and the services of a job, supervised for the lifetime of the launcher."""
+
+    def __init__(
+        self,
+        directory: ControlDirectory | None,
+        logs: ControlDirectory,
+        supervisor: ProcessSupervisor,
+        notify: Notify,
+        *,
+        restart_mode_only: bool = False,
+    ) -> None:
+        self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
+        self.directory = directory  # The directory with the broker's store; None for an external broker.
+        self.ours = False  # Whether this process runs the broker.
+        self._is_external = False
+        self._logs = logs
+        self._supervisor = supervisor
+        self._notify = notify
+        self._broker: Broker | None = None
+        self._endpoint: Endpoint | None = None
+        self._lock = contextlib.ExitStack()
+        self._services = {name: _Service() for name in SERVICES}
+        self._host = loopback()
+        self._port = 0
+        self._credentials: Credentials | None = None
+        self.storage_problem: str | None = None  # Why the local broker cannot store events.
+        self._copy_error: str | None = None
+        self._storage_checker = BackgroundWriter("broker-storage")
+        self._dashboard = ("", False)
+        self._dashboard_read: Future[None] | None = None
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The broker's URL and credentials, which are available once a broker has been selected or started."""
+        assert self._endpoint is not None
+        return self._endpoint
+
+    @property
+    def marks(self) -> tuple[ProcessId, ...]:
+        """The PID and start time of the broker process, or an empty tuple if this launcher does not run the broker."""
+        pid = self._broker_pid
+        return (ProcessId.of(pid, "broker"),) if pid else ()
+
+    @property
+    def _broker_pid(self) -> int | None:
+        return self._broker.pid if self._broker else None
+
+    @property
+    def _dashboard_port_file(self) -> Path:
+        return self._logs.path / DASHBOARD_PORT_FILE
+
+    def dashboard_message(self) -> tuple[str, bool]:
+        """Return a message with the dashboard's URL or error, and whether the dashboard is available.
+
+        The message is empty unless this launcher runs the monitor service. Each call refreshes it in the background.
+        """
+        is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
+        if self.ours and not is_reading:
+            self._dashboard_read = state_files.writer.call(self._read_dashboard)
+        return self._dashboard
+
+    def _read_dashboard(self) -> None:
+        self._dashboard = read_dashboard_message(self._logs, self.endpoint)
+
+    def use(self, endpoint: Endpoint) -> None:
+        """Select an existing NATS broker instead of starting one."""
+        self._is_external = True
+        self._endpoint = endpoint
+
+    def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
+        """Set the broker's address and credentials in advance, so that they are the same whichever node starts it."""
+        self._endpoint, self._host, self._port, self._credentials = endpoint, host, port, credentials
+
+    def own(self, holder: str, *, host: str = "", port: int = 0) -> bool:
+        """Start the local NATS broker. Return False if another process already runs it.
+
+        Call this on the main thread, because the kernel kills the broker when the thread that started it exits.
+        """
+        assert self.directory is not None
+        self._host = host or self._host
+        # A read-only command releases the lock quickly, so wait for it.
+        timeout = broker_lookup.READER_TIMEOUT if self.directory.holder().startswith(broker_lookup.READ) else 0.3
+        if not self._lock.enter_context(self.directory.control(holder, wait=timeout)):
+            self._lock.close()
+            return False
+        try:
+            self._broker = broker_lookup.start_broker(
+                self.directory,
+                host=self._host,
+                port=port or self._port,
+                any_port=self._endpoint is None,
+                credentials=self._credentials,
+                ping_interval=self._broker_ping_interval,
+            )
+        except BaseException:
+            self._lock.close()
+            raise
+        self.ours = True
+        if self._credentials is None:
+            self._endpoint = self._broker.endpoint
+        self.directory.save_endpoint(self.endpoint)
+        return True
+
+    async def start_or_join(self, holder: str, *, host: str = "", port: int = 0) -> None:
+        """Start the local NATS broker, or use it if another process on this machine already runs it."""
+        assert self.directory is not None
+        deadline = time.monotonic() + _JOIN_TIMEOUT
+        while not self.own(holder, host=host, port=port):
+            endpoint = self.directory.endpoint()
+            if endpoint is not None:
+                with contextlib.suppress(ControlPlaneUnreachable):
+                    bus = await Bus.connect(endpoint, source="launcher-look", timeout=1.0)
+                    await bus.close()
+                    self._endpoint = endpoint
+                    return
+            if time.monotonic() > deadline:
+                raise ControlPlaneUnreachable(
+                    f"the broker of {self.directory.path} (run by {self.directory.holder()}) is not responding",
+                    hint="try again, or stop that process",
+                )
+            await asyncio.sleep(0.05)
+
+    # ---------------------------------------------------------------------------------------------------- services
+
+    async def serve(self, names: tuple[str, ...] = SERVICES) -> None:
+        """Start the services that are not running yet, if this process runs the broker."""
+        for name in names:
+            if self.ours and not self._supervisor.was_started(name):
+                await self._start(name)
+
+    async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
+        """Wait for the membership service of an external control plane, which may start later than this node.
+
+        Raises:
+            ControlPlaneUnreachable: If the service does not reply within `timeout` seconds.
+        """
+        problem = f"no membership service is responding on the broker {self.endpoint.url}"
+        started = time.monotonic()
+        has_warned = False
+        while not await ping_all(bus, {"membership": ("membership", PING)}, _HEALTHY_PING_INTERVAL):
+            if not bus.connected:
+                return  # The next request waits for the broker, and reports it as the cause.
+            waited = time.monotonic() - started
+            if timeout is not None and waited >= timeout:
+                raise ControlPlaneUnreachable(problem, hint=_START_SERVICES_HINT)
+            if waited >= _NOTICE_DELAY and not has_warned:
+                self._notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", True)
+                has_warned = True
+            await asyncio.sleep(PING_INTERVAL)
+
+    async def _start(self, name: str) -> None:
+        env = {child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint), _TRACES: str(self._logs.traces)}
+        if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
+            env[JOB] = self.directory.name
+        if name == "monitor":
+            await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
+            env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
+            env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
+            env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
+        await self._supervisor.start(module(name, f"reknit.services.{name}", env, self._logs.logs / f"{name}.log"))
+
+    def _remove_dashboard_files(self) -> None:
+        self._dashboard_port_file.unlink(missing_ok=True)
+        if isinstance(self.directory, JobDirectory):
+            # A page that stayed open has sent the previous token to any process that took over the port.
+            (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
+
+    async def _ping_services(self, bus: Bus) -> set[str]:
+        return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
+
+    async def wait_for_services(self, bus: Bus, within: float) -> list[str]:
+        """Wait up to `within` seconds for all services to reply. Return the names of those that did not."""
+        deadline = time.monotonic() + within
+        missing = list(SERVICES)
+        while missing and time.monotonic() < deadline:
+            responding = await self._ping_services(bus)
+            missing = [name for name in SERVICES if name not in responding]
+        return missing
+
+    # ------------------------------------------------------------------------------------------------------- watch
+
+    async def watch(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
+        """Restart the broker and the services whenever they fail, until the task is canceled.
+
+        `on_broker_restart` is called each time a new broker process starts.
+        """
+        if not (self.ours or self._is_external):
+            return  # Another launcher of this job supervises them.
+        async with Tasks() as tasks:
+            if self.endpoint.key:
+                tasks.start(self._reload_certificates())
+            await self._supervise(bus, on_broker_restart)
+
+    async def _reload_certificates(self) -> None:
+        while True:
+            await asyncio.sleep(PING_INTERVAL)
+            if self._broker is None:
+                continue
+            try:
+                await asyncio.wrap_future(state_files.writer.call(self._broker.reload))
+            except (ReknitError, OSError) as error:
+                self._notify(f"failed to reload the broker's certificates: {error}", True)
+                await asyncio.sleep(_MAX_RETRY_PAUSE)
+
+    async def _supervise(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
+        pinged_at = time.monotonic()
+        known_pid = self._broker_pid
+        checked_at = pinged_at
+        pause = 0.1
+        disconnected = asyncio.Event()  # The exit of the broker breaks the connection.
+        bus.on_disconnect.append(disconnected.set)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PING_INTERVAL if bus.connected else 0.25):
+                    await disconnected.wait()
+            disconnected.clear()
+            if self._supervisor.stopping():
+                return
+            try:
+                if time.monotonic() - checked_at >= PING_INTERVAL:
+                    checked_at = time.monotonic()
+                    await self._check_storage()
+                self._restart_broker_if_exited()
+                if self._broker_pid != known_pid:
+                    known_pid = self._broker_pid
+                    on_broker_restart()
+                pause = 0.1
+            except (ReknitError, OSError) as error:
+                self._notify(f"failed to restart the broker: {error}", True)
+                await asyncio.sleep(pause)
+                pause = min(_MAX_RETRY_PAUSE, pause * 2)
+            are_healthy = all(one.has_replied and not one.missed_pings for one in self._services.values())
+            interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
+            if time.monotonic() - pinged_at >= interval and bus.connected:
+                pinged_at = time.monotonic()
+                await self._watch_services(bus)
+
+    def _restart_broker_if_exited(self) -> None:
+        if self._broker is not None and not self._broker.alive:
+            assert self.directory is not None
+            self._notify("the broker exited; restarting it while training continues", True)
+            broker_lookup.wait_for_store(self.directory.store)
+            self._broker.start()
+
+    async def _check_storage(self) -> None:
+        """Maintain the local broker's storage, restart the broker after a failed write, and report each change once."""
+        broker = self._broker
+        if broker is None:
+            return
+        broker.storage.maintain()
+        copy_error = broker.storage.copy_error
+        if copy_error is not None and self._copy_error is None:
+            self._notify(f"failed to copy events to {broker.store}: {copy_error}; retrying while the job runs", True)
+        self._copy_error = copy_error
+        failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
+        if failure is None:
+            self.storage_problem = None
+        elif failure.has_space:
+            broker.stop()
+            broker.start()
+            self._notify(f"restarted the broker, which has space again after a failed write to {failure.cause}", True)
+        elif self.storage_problem is None:
+            self.storage_problem = f"the broker cannot store events in {failure.cause}"
+            self._notify(f"{self.storage_problem}; free some space, or the job cannot recover from a failure", True)
+
+    async def _watch_services(self, bus: Bus) -> None:
+        responding = await self._ping_services(bus)
+        for name, state in self._services.items():
+            if name in responding:
+                state.has_replied = True
+            if name in responding or not bus.connected:  # A service cannot reply without the broker.
+                state.missed_pings = 0
+                continue
+            state.missed_pings += 1
+            if not self.ours:
+                if state.missed_pings == MAX_MISSED_PINGS:
+                    self._notify(
+                        f"the {name} service is not responding; check that `reknit up` or `reknit service {name}` runs",
+                        True,
+                    )
+            elif state.has_replied and state.missed_pings >= MAX_MISSED_PINGS and self._supervisor.pid(name):
+                self._notify(f"the {name} service is not responding; restarting it", True)
+                state.has_replied = False
+                self._supervisor.signal(name, signal.SIGKILL)
+
+    # --------------------------------------------------------------------------------------------------------- end
+
+    def stop(self) -> None:
+        """Stop the broker gracefully and release the lock on its data directory."""
+        try:
+            BackgroundWriter("broker-stop").call(self._stop).result(_STOP_TIMEOUT)
+        except TimeoutError:
+            self._notify(f"failed to stop the broker: the state directory {self._logs.home} is not responding", True)
+
+    def _stop(self) -> None:
+        if self._broker is not None and (warning := self._broker.stop()):
+            self._notify(warning, True)
+        self._lock.close()
+
+    def kill(self) -> None:
+        """Kill the broker immediately."""
+        if self._broker is not None:
+            self._broker.kill()
+
+
+def read_dashboard_message(directory: ControlDirectory, endpoint: Endpoint | None) -> tuple[str, bool]:
+    """Return a message with the dashboard's URL or error, and whether the dashboard is available.
+
+    The message is empty until the monitor service has started.
+    """
+    try:
+        content = (directory.path / DASHBOARD_PORT_FILE).read_text().strip()
+    except OSError:
+        return "", False
+    if not content.isdecimal():
+        return f"dashboard unavailable: {content}", False
+    url = with_token(
+        f"http://{join(loopback(), int(content))}/",
+        read_token(directory.path / TOKEN_FILE),
+        on_terminal=output.is_terminal(sys.stderr),
+        secured=endpoint is None or bool(endpoint.key),
+    )
+    return f"dashboard: {url}", True
+
+
+@contextlib.contextmanager
+def temporary_membership_service(endpoint: Endpoint) -> Iterator[None]:
+    """Run the membership service on a broker that a command has started for a job without launchers."""
+    env = os.environ | {child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}
+    command = with_parent_death_signal([sys.executable, "-P", "-m", "reknit.services.membership"])
+    with subprocess.Popen(command, env=env, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.terminate()

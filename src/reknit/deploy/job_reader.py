@@ -1,0 +1,309 @@
+"""Finds the job that a command refers to, and reads its event log and status, even after the job has finished.
+
+Example::
+
+    async with open_job(settings) as reader:
+        log = await reader.log()
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from reknit._utils import output
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.formatting import did_you_mean
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import Home, JobDirectory
+from reknit.config.settings import Settings
+from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
+from reknit.events.subjects import valid_name
+from reknit.job.report import reducer as report_reducer
+from reknit.job.report.timeline import Timeline
+from reknit.job.status.json_report import report
+from reknit.job.status.liveness import ABSENT, RUNNING, Liveness, displayed_state, liveness_without_heartbeats
+from reknit.job.status.reducer import apply_event, apply_heartbeat
+from reknit.job.status.status import Status
+from reknit.security.key_file import ALL_JOBS, read_key
+
+from . import broker_lookup
+
+_HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
+T = TypeVar("T")
+SOURCE = "cli"
+_REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JobReader:
+    """A connection to one job's broker, for reading the job's events and heartbeats."""
+
+    bus: Bus
+    job: str
+    directory: JobDirectory
+    live: bool  # False if the broker was started only to read the event log.
+    endpoint: Endpoint  # The broker's endpoint.
+
+    async def log(self, areas: Sequence[str] | None = None) -> list[Received]:
+        """Return the job's stored events in order. `areas` optionally selects event categories, such as `worker`."""
+        return await self.bus.backlog(job=self.job, areas=areas)
+
+    async def heartbeats(self, seconds: float) -> list[AnyHeartbeat]:
+        """Collect heartbeats for `seconds`, and return the latest heartbeat of each worker, node and server.
+
+        The result is empty if the job's broker is not running.
+        """
+        latest: dict[str, AnyHeartbeat] = {}
+        if self.live:
+            await self.bus.subscribe_heartbeats(
+                lambda _job, heartbeat: latest.update({_sender_of(heartbeat): heartbeat}), job=self.job
+            )
+            await asyncio.sleep(seconds)
+        return list(latest.values())
+
+    async def alive(self, nodes: Sequence[str]) -> set[str]:
+        """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
+        return await responding_nodes(self.bus, self.job, nodes) if self.live else set()
+
+    def liveness_without_heartbeats(self, status: Status) -> Liveness:
+        """Return whether the job can still be running, given that none of its nodes responds."""
+        reachable = self.live and self.bus.connected
+        return liveness_without_heartbeats(status, self.directory.launchers(), broker_reachable=reachable)
+
+
+def _sender_of(heartbeat: AnyHeartbeat) -> str:
+    """Return a key that identifies the sender of a heartbeat among the workers, nodes and servers of a job."""
+    match heartbeat:
+        case WorkerHeartbeat():
+            return f"worker/{heartbeat.worker}"
+        case NodeHeartbeat():
+            return f"node/{heartbeat.node}"
+        case ServerHeartbeat():
+            return f"server/{heartbeat.server}"
+
+
+ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
+
+
+def run_service(job: str) -> str:
+    """Return the NATS service name under which the `reknit run` processes of a job respond to pings."""
+    return f"run-{job}"
+
+
+async def responding_nodes(bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT) -> set[str]:
+    """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
+    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
+
+
+async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: float) -> set[str]:
+    """Ping several services concurrently, and return the keys of those that reply in time.
+
+    Each value of `requests` is a pair of a service name and an endpoint name.
+    """
+
+    async def replies_to(service: str, request_name: str) -> bool:
+        try:
+            await bus.request(service, request_name, timeout=within)
+        except ControlPlaneUnreachable:
+            return False
+        return True
+
+    replies = await asyncio.gather(*(replies_to(*how) for how in requests.values()))
+    return {name for name, replied in zip(requests, replies, strict=True) if replied}
+
+
+@contextlib.asynccontextmanager
+async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
+    """Connect to the broker of the job that `--job` selects, and yield a `JobReader` for it.
+
+    If no job is specified, the most recent job is used and its name is printed to stderr.
+    """
+    home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
+    directory = None if control.nats or _is_remote_job(home, name) else local_job_directory(home, name)
+    if directory is not None:
+        with broker_lookup.reading(home, directory) as (found, live):
+            endpoint = found.acting_as("", directory.name)
+            async with _connected(endpoint) as bus:
+                yield JobReader(bus, directory.name, directory, live, endpoint)
+        return
+    known = broker_lookup.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
+    if known is None:
+        raise unknown(name, [job.name for job in home.jobs()])
+    only = read_key(known.key).job if known.key else ALL_JOBS
+    if known.key and not name:  # A connection with credentials is scoped to one job, so find the job first.
+        async with _connected(known) as bus:
+            name = await _resolve_on_broker(bus, name, only)
+    known = known.acting_as("", name and valid_name(name, "job"))
+    async with _connected(known) as bus:
+        job = await _resolve_on_broker(bus, name, known.job)
+        yield JobReader(bus, job, home.job(job), True, known)
+
+
+def read_job(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T:
+    """Connect to the selected job, call the async function `what` with a `JobReader`, and return its result."""
+
+    async def connect_and_call() -> T:
+        async with open_job(settings) as reader:
+            return await what(reader)
+
+    return asyncio.run(connect_and_call())
+
+
+def needs_broker_lookup(settings: Settings) -> bool:
+    """Return True if the job and its checkpoint directory must be looked up on the broker instead of locally."""
+    if not settings.control.nats:
+        return _is_remote_job(Home.at(settings.control.home), settings.job.job)
+    known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
+    return not known or settings.is_from_flag("nats")
+
+
+def local_job_directory(home: Home, name: str) -> JobDirectory:
+    """Return the local directory of the named job, or of the most recent job if `name` is empty."""
+    known = home.jobs()
+    if name:
+        directory = home.job(name)
+        if not directory.path.is_dir():
+            error = unknown(name, [job.name for job in known])
+            if home.up.store.is_dir():
+                error.hint += "; jobs of other machines are visible only while `reknit up` is running"
+            raise error
+        return directory
+    if not known:
+        raise UsageError("no jobs have been run on this machine", hint="start one with: reknit run script.py")
+    output.note(f"job {known[0].name}")
+    return known[0]
+
+
+def _is_remote_job(home: Home, name: str) -> bool:
+    return home.up.controlled and (not home.job(name).path.is_dir() if name else not home.jobs())
+
+
+async def _resolve_on_broker(bus: Bus, name: str, among: str) -> str:
+    """Return `name` after checking that the broker has a job of that name. An empty name selects the latest job."""
+    known: dict[str, None] = {}
+    for received in await bus.backlog(job=among, areas=["job"]):
+        if isinstance(received.event, JobSubmitted | JobFinished):
+            known.pop(received.job, None)
+            known[received.job] = None
+    if name:
+        if name not in known:
+            raise unknown(name, list(known))
+        return name
+    if not known:
+        raise UsageError("no jobs have been submitted to this broker", hint="start one with: reknit run script.py")
+    latest = list(known)[-1]
+    output.note(f"job {latest}")
+    return latest
+
+
+def unknown(name: str, known: Sequence[str]) -> UsageError:
+    """Build the error for an unknown job name, with a suggestion from `known`."""
+    if not known:
+        return UsageError(f"unknown job {name!r}", hint="no jobs have been run on this machine")
+    return UsageError(f"unknown job {name!r}", hint=did_you_mean(name, known, "known jobs"))
+
+
+@contextlib.asynccontextmanager
+async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
+    bus = await Bus.connect(endpoint, source=SOURCE, timeout=5.0)
+    try:
+        yield bus
+    finally:
+        await bus.close()
+
+
+async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
+    """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
+    found = Status(reader.job)
+    log: list[Received] = []
+    is_abridged = await reader.bus.read(log.append, job=reader.job, abridged=True)
+    for received in log:
+        found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
+    return await with_heartbeats(reader, dataclasses.replace(found, is_abridged=is_abridged))
+
+
+async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
+    """Build a job's timeline and status from all of its events, which takes minutes after a month in ring mode."""
+    status = Status(job)
+    timeline = Timeline()
+
+    def apply(received: Received) -> None:
+        nonlocal status, timeline
+        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
+        timeline = report_reducer.apply_event(timeline, received.event, status, received.stored)
+
+    await bus.read(apply, job=job)
+    return timeline, status
+
+
+async def with_heartbeats(reader: JobReader, found: Status) -> tuple[Status, Liveness]:
+    """Add heartbeats to a status from the event log. Also return whether any of the job's nodes is running."""
+    if found.finished is not None:
+        return found, ABSENT
+    heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
+    for heartbeat in heartbeats:
+        found = apply_heartbeat(found, heartbeat, time.monotonic())
+    # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is running.
+    live = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
+    live = live or bool(await reader.alive(list(found.nodes)))
+    return found, RUNNING if live else reader.liveness_without_heartbeats(found)
+
+
+def status_report(found: Status, liveness: Liveness) -> dict[str, Any]:
+    """Return a job's status as JSON-compatible values. A run without live nodes is `interrupted` or `unknown`."""
+    summary = report(found, time.monotonic() if liveness.state == "running" else None)
+    if (replacement := displayed_state(found, liveness)) is not None:
+        summary["state"], summary["reason"] = replacement
+    return summary
+
+
+def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable:
+    """Build the error for a request to a job that may be running, but cannot be reached."""
+    return ControlPlaneUnreachable(
+        f"the state of job {job!r} is unknown: {liveness.reason}",
+        hint="restore the connection to the broker (`reknit up` restarts a shared one), or send SIGTERM to `reknit "
+        f"run` on each node; if those nodes no longer exist, run `reknit stop --force --job {job}`",
+    )
+
+
+@contextlib.asynccontextmanager
+async def open_active_job(
+    settings: Settings, *, must_live: bool = True, advise: Callable[[Status], str] | None = None
+) -> AsyncIterator[tuple[JobReader, Status, Liveness]]:
+    """Connect to an unfinished job in order to publish a request to it.
+
+    `advise` returns the next step for a job that is not running, in place of the default hint.
+
+    Yields:
+        The reader, the job's status, and whether any of the job's nodes is running.
+
+    Raises:
+        UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes is running.
+        ControlPlaneUnreachable: If `must_live` is set and it is unknown whether the job is running.
+    """
+    async with open_job(settings) as reader:
+        found, liveness = await build_status(reader)
+        if found.spec is None:
+            raise UsageError(f"job {reader.job!r} was never submitted")
+        hint = None if advise is None else advise(found)
+        if found.finished is not None:
+            raise UsageError(
+                f"job {reader.job!r} has already finished: {found.finished.outcome}",
+                hint=hint or f"run it again with `reknit run --job {reader.job} …`",
+            )
+        if must_live and liveness.state == "unknown":
+            raise unknown_state_error(reader.job, liveness)
+        if must_live and liveness.state == "absent":
+            raise UsageError(
+                f"job {reader.job!r} was interrupted and is not running",
+                hint=hint
+                or f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
+                f"{reader.job}`",
+            )
+        yield reader, found, liveness

@@ -1,0 +1,339 @@
+"""Starts child processes, restarts them with exponential backoff, and stops them.
+
+Each child runs in its own session, so the terminal's Ctrl-C reaches only the supervisor. The kernel kills the children
+when the supervisor exits for any reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Literal
+
+import psutil
+
+from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.non_utf8_text import BYTES
+from reknit._utils.prctl import adopt_orphans, with_parent_death_signal
+from reknit._utils.state_files import LogFile
+from reknit.config.home import ProcessId
+from reknit.job.status.exit_status import signal_name
+
+_TAIL = 4096
+_CHUNK = 65536
+USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Program:
+    """The description of a child process to supervise."""
+
+    name: str  # Display name; unique within a supervisor.
+    argv: tuple[str, ...]  # The command line. The first item is an absolute path.
+    env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # Added to the inherited environment.
+    log: Path | None = None  # File for stdout and stderr. With None, output goes to the `lines` callback.
+    pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
+    unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
+
+
+def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
+    """Return a `Program` that runs a Python module with `python -P -m`.
+
+    `-P` keeps the user's working directory off `sys.path`, so that a file such as `queue.py` cannot shadow a module.
+    """
+    return Program(name, (sys.executable, "-P", "-m", module_name), env, log)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Backoff:
+    """The exponential backoff for restarting a program that has exited."""
+
+    initial: float = 0.1  # Seconds before the first restart; doubles after each failure.
+    maximum: float = 5.0  # Maximum delay in seconds.
+    healthy: float = 10.0  # Uptime in seconds that resets the failure count.
+    max_failures: int = 6  # Number of consecutive failures after which the program is not restarted.
+
+    def pause(self, failures: int) -> float | None:
+        """Return the restart delay in seconds after `failures` consecutive failures, or None to stop retrying."""
+        if failures >= self.max_failures:
+            return None
+        return min(self.maximum, self.initial * 2.0 ** (failures - 1))
+
+
+@dataclasses.dataclass(slots=True)
+class BrokerFailureCounter:
+    """Counts a program's consecutive exits that were caused by an unreachable broker.
+
+    `Backoff` cannot detect this case, because the program waits for the broker long enough to look healthy.
+    """
+
+    maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
+    times: int = 0
+
+    def ended(self, code: int) -> bool:
+        """Record a child process's exit code. Return True if it has repeatedly failed to reach the broker."""
+        self.times = self.times + 1 if code == ControlPlaneUnreachable.exit_code else 0
+        return self.gone
+
+    @property
+    def gone(self) -> bool:
+        """Whether the broker is considered permanently down."""
+        return self.times >= self.maximum
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Notice:
+    """A notification that a supervised program has started or exited."""
+
+    name: str
+    # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after `given up` it does not.
+    what: Literal["started", "ended", "died", "given up"]
+    pid: int = 0
+    code: int = 0  # The exit code, or the negated signal number.
+    pause: float = 0.0
+    tail: str = ""  # The last line of the program's log file.
+
+    def __str__(self) -> str:
+        name = signal_name(self.code)
+        how = f"killed by signal {-self.code} ({name})" if name else f"exit code {self.code}"
+        if self.what == "started":
+            return f"{self.name} started (pid {self.pid})"
+        if self.what == "died":
+            return f"{self.name} (pid {self.pid}) failed: {how}; restarting it"
+        if self.what == "given up":
+            detail = f": {self.tail}" if self.tail else ""
+            return f"{self.name} keeps failing and will not be restarted ({how}){detail}"
+        return f"{self.name} exited: {how}"
+
+
+ChangeCallback = Callable[[Notice], None]
+ExitPredicate = Callable[[int], Awaitable[bool]]
+OutputCallback = Callable[[str, bool, list[str]], None]
+"""Receives the program's name, whether the output is from stderr, and the lines without their newlines."""
+
+
+def become_supervisor(on_signal: Callable[[int], None]) -> None:
+    """Prepare this process to supervise others: handle SIGINT and SIGTERM, ignore SIGHUP, and become a subreaper."""
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, on_signal, number)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    adopt_orphans()
+
+
+class ProcessSupervisor:
+    """Starts child processes and restarts them when they exit, until the supervisor is stopped."""
+
+    def __init__(
+        self, on_change: ChangeCallback, lines: OutputCallback | None = None, backoff: Backoff | None = None
+    ) -> None:
+        self._stopping = False
+        self._on_change = on_change
+        self._lines = lines
+        self._backoff = backoff or Backoff()
+        self._tasks: dict[str, asyncio.Task[int]] = {}
+        self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._marks: dict[str, ProcessId] = {}
+        self._tails: dict[str, bytes] = {}  # The latest output of each program that has a log file.
+        self._final: dict[str, ExitPredicate | None] = {}
+
+    async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
+        """Start a program as a supervised child process, and return once the process has been spawned.
+
+        After each exit, `final` is called with the exit code. The program is restarted unless `final` returns True.
+        """
+        if self.stopping():
+            return
+        self._final[program.name] = final
+        process = await self._spawn(program)
+        self._tasks[program.name] = asyncio.create_task(self._watch(program, process), name=f"supervise {program.name}")
+
+    def stopping(self) -> bool:
+        """Return whether the supervisor is shutting down, in which case it starts no more processes."""
+        return self._stopping
+
+    @property
+    def marks(self) -> tuple[ProcessId, ...]:
+        """The PID and start time of each running child process."""
+        return tuple(mark for name, mark in self._marks.items() if name in self._processes)
+
+    def pid(self, name: str) -> int | None:
+        """Return a program's process ID, or None if it is not running."""
+        process = self._processes.get(name)
+        return process.pid if process else None
+
+    def is_supervised(self, name: str) -> bool:
+        """Return True if the program is running or waiting to be restarted."""
+        task = self._tasks.get(name)
+        return task is not None and not task.done()
+
+    def was_started(self, name: str) -> bool:
+        """Return True if this supervisor has ever started the program."""
+        return name in self._tasks
+
+    async def wait(self, name: str) -> int:
+        """Wait until a program has exited and will not be restarted. Return its last exit code."""
+        return await asyncio.shield(self._tasks[name])
+
+    def signal(self, name: str, number: int) -> bool:
+        """Send a signal to a program's process. Return False if the program is not running."""
+        process = self._processes.get(name)
+        if process is None:
+            return False
+        with contextlib.suppress(ProcessLookupError):
+            process.send_signal(number)
+        return True
+
+    async def stop(self, grace: float) -> None:
+        """Send SIGTERM to all child processes, and kill those that are still running after `grace` seconds."""
+        self._stopping = True
+        for name, task in self._tasks.items():
+            if not self.signal(name, signal.SIGTERM):
+                task.cancel()
+            # A process that is suspended by SIGSTOP cannot handle SIGTERM until it resumes.
+            self.signal(name, signal.SIGCONT)
+        if not self._tasks:
+            return
+        _, late = await asyncio.wait(self._tasks.values(), timeout=grace)
+        for name, task in self._tasks.items():
+            if task in late:
+                self._kill_session(name)
+        await asyncio.wait(self._tasks.values(), timeout=5.0)
+
+    def kill(self) -> None:
+        """Kill all child processes with SIGKILL and stop restarting them. This method does not need an event loop."""
+        self._stopping = True
+        for name in list(self._processes):
+            self._kill_session(name)
+
+    def _kill_session(self, name: str) -> None:
+        process = self._processes.get(name)
+        if process is None:
+            return
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)  # The child leads its own session and process group.
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+
+    async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
+        inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
+        # Schedulers send these signals to warn the ranks. They must not terminate a program that is still starting.
+        signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *with_parent_death_signal(program.argv),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT,
+                env={**inherited, **program.env},
+                start_new_session=True,
+                pass_fds=program.pass_fds,
+            )
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
+        self._processes[program.name] = process
+        self._marks[program.name] = ProcessId.of(process.pid, program.name)
+        self._on_change(Notice(program.name, "started", process.pid))
+        return process
+
+    async def _watch(self, program: Program, process: asyncio.subprocess.Process) -> int:
+        name, failures, code = program.name, 0, 0
+        try:
+            while True:
+                started = time.monotonic()
+                code = await self._wait_for_exit(program, process)
+                self._processes.pop(name, None)
+                final = self._final[name]
+                if self.stopping() or (final is not None and await final(code)):
+                    self._on_change(Notice(name, "ended", process.pid, code))
+                    return code
+                failures = 1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
+                pause = self._backoff.pause(failures)
+                tail = _last_line(self._tails.pop(name, b""))
+                if pause is None:
+                    self._on_change(Notice(name, "given up", process.pid, code, tail=tail))
+                    return code
+                self._on_change(Notice(name, "died", process.pid, code, pause, tail))
+                await asyncio.sleep(pause)
+                if self.stopping():
+                    return code
+                process = await self._spawn(program)
+        except asyncio.CancelledError:
+            return code
+
+    async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
+        readers = [
+            asyncio.create_task(self._read(program, stream, error))
+            for stream, error in ((process.stdout, False), (process.stderr, True))
+            if stream is not None
+        ]
+        code = await process.wait()
+        if readers:
+            # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
+            _, late = await asyncio.wait(readers, timeout=1.0)
+            for task in late:
+                task.cancel()
+        return code
+
+    async def _read(self, program: Program, stream: asyncio.StreamReader, error: bool) -> None:
+        if program.log is None:
+            await self._read_lines(program.name, stream, error)
+            return
+        # If the program wrote to the file itself, it would depend on the state directory.
+        with contextlib.closing(LogFile(program.log)) as log:
+            log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
+            while data := await stream.read(_CHUNK):
+                log.write(data)
+                self._tails[program.name] = (self._tails.get(program.name, b"") + data)[-_TAIL:]
+
+    async def _read_lines(self, name: str, stream: asyncio.StreamReader, error: bool) -> None:
+        rest = b""
+        while data := await stream.read(_CHUNK):
+            *complete, rest = (rest + data).split(b"\n")
+            if complete and self._lines:
+                self._lines(name, error, [line.decode(errors=BYTES) for line in complete])
+            if len(rest) > _CHUNK and self._lines:
+                self._lines(name, error, [rest.decode(errors=BYTES)])
+                rest = b""
+        if rest and self._lines:
+            self._lines(name, error, [rest.decode(errors=BYTES)])
+
+
+def _last_line(output: bytes) -> str:
+    lines = output.decode(errors="replace").strip().splitlines()
+    return lines[-1].strip() if lines else ""
+
+
+def sweep(within: float = 3.0) -> list[int]:
+    """Kill and reap all descendants of this process.
+
+    Returns:
+        The PIDs that are still alive after `within` seconds, because they are in uninterruptible sleep.
+    """
+    deadline = time.monotonic() + within
+    while True:
+        left = [p for p in psutil.Process().children(recursive=True) if not _reap(p)]
+        if not left or time.monotonic() > deadline:
+            return [p.pid for p in left]
+        for process in left:
+            with contextlib.suppress(psutil.Error):
+                process.kill()
+        time.sleep(0.01)
+
+
+def _reap(process: psutil.Process) -> bool:
+    try:
+        if process.status() != psutil.STATUS_ZOMBIE:
+            return False
+        if process.ppid() == os.getpid():
+            os.waitpid(process.pid, os.WNOHANG)
+        return True
+    except (psutil.Error, ChildProcessError):
+        return True

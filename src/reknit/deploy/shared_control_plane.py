@@ -1,0 +1,312 @@
+"""Starts, supervises and stops the broker and services of `reknit up`, which serve any number of jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import msgspec
+
+from reknit._utils import output, state_files
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
+from reknit._utils.non_utf8_text import from_json, to_json
+from reknit.bus.bus import Bus
+from reknit.config.child_process_env import Endpoint
+from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
+from reknit.config.settings import ControlSettings, Settings
+from reknit.events import AnyHeartbeat, ServerHeartbeat
+from reknit.telemetry import environment
+
+from . import broker_lookup, process_supervisor
+from .control_plane import DASHBOARD_PORT_FILE, SERVICES, ControlPlane, read_dashboard_message
+from .local_addresses import check_host
+
+_STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
+_HEARTBEAT_WINDOW = 1.0  # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
+PID_FILE = "up.json"
+
+
+class UpFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of up.json, which lists the processes for `reknit down` to stop."""
+
+    supervisor: ProcessId
+    children: tuple[ProcessId, ...] = ()
+
+
+def read_up_file(directory: ControlDirectory) -> UpFile | None:
+    """Read the processes of `reknit up` from up.json, or return None if the file is missing or invalid."""
+    try:
+        return from_json((directory.path / PID_FILE).read_bytes(), UpFile)
+    except (OSError, ValueError):
+        return None
+
+
+def start(settings: Settings, *, foreground: bool) -> int:
+    """Start the broker and the services unless they are running. Return the exit code."""
+    directory = Home.at(settings.control.home).up
+    if settings.node.host:
+        check_host(settings.node.host)
+    if Home(directory.home).secure.exists():
+        os.umask(0o077)
+    directory.make()
+    if directory.controlled:
+        endpoint = directory.endpoint()
+        output.note(f"`reknit up` is already running: {endpoint.url if endpoint else directory.holder()}")
+        return 0
+    if warning := environment.configuration_warning(os.environ):
+        output.note(warning)
+    if foreground:
+        return asyncio.run(_Supervisor(directory, settings.node.host, settings.control).run())
+    return _background(directory, settings.node.host, settings.control)
+
+
+def _background(directory: ControlDirectory, host: str, control_settings: ControlSettings) -> int:
+    command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
+    command += ["--host", host] if host else []
+    command += ["--port", str(control_settings.port)] if control_settings.port else []
+    directory.endpoint_file.unlink(missing_ok=True)
+    log = directory.logs / "up.log"
+    with log.open("ab") as out:
+        start = out.tell()
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=out,
+            cwd=directory.path,
+            start_new_session=True,
+            env={**os.environ, "REKNIT_HOME": str(directory.path.parent)},
+        )
+    deadline = time.monotonic() + _STARTUP_TIMEOUT
+    while time.monotonic() < deadline:
+        found = read_up_file(directory)
+        if found is not None and found.supervisor.pid == process.pid:
+            endpoint = directory.endpoint()
+            output.note(
+                f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(SERVICES)}"
+            )
+            dashboard, available = read_dashboard_message(directory, endpoint)
+            if dashboard:
+                (output.note if available else output.warn)(dashboard)
+            return 0
+        if process.poll() is not None:
+            log_text = log.read_bytes()[start:].decode(errors="replace").strip()
+            code = process.returncode
+            causes = {kind.exit_code: kind for kind in (UsageError, Unauthorized)}
+            raise causes.get(code, ControlPlaneUnreachable)(
+                f"failed to start the control plane:\n{log_text[-2000:]}", hint=f"log: {log}"
+            )
+        time.sleep(0.05)
+    os.killpg(process.pid, signal.SIGTERM)
+    raise ControlPlaneUnreachable(f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}")
+
+
+class _Supervisor:
+    """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM."""
+
+    def __init__(self, directory: ControlDirectory, host: str, control_settings: ControlSettings) -> None:
+        self._directory = directory
+        self._host, self._port = host, control_settings.port
+        self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
+        self._plane = ControlPlane(
+            directory,
+            directory,
+            self._supervisor,
+            lambda text, _warning: self._note(text),
+        )
+        self._code = 0
+        self._up = False
+        self._stop = asyncio.Event()
+
+    async def run(self) -> int:
+        """Start the broker and the services, supervise them until SIGINT or SIGTERM, and return the exit code."""
+        process_supervisor.become_supervisor(self._on_signal)
+        bus = None
+        try:
+            if not self._plane.own("up", host=self._host, port=self._port):
+                raise UsageError(f"another process already runs the broker: {self._directory.holder()}")
+            bus = await Bus.connect(self._plane.endpoint, source="up")
+            await self._plane.serve()
+            missing = await self._ready(bus)
+            if missing and not self._stop.is_set():
+                raise ControlPlaneUnreachable(
+                    f"these services did not respond: {', '.join(missing)}", hint=f"logs: {self._directory.logs}"
+                )
+            self._up = True
+            self._record_processes()
+            watch = asyncio.create_task(self._plane.watch(bus, self._record_processes))
+            await self._stop.wait()
+            watch.cancel()
+        finally:
+            if bus is not None:
+                with contextlib.suppress(ReknitError):
+                    await bus.close()
+            await self._supervisor.stop(5.0)
+            self._plane.stop()
+            state_files.writer.flush(state_files.FLUSH_TIMEOUT)
+            for name in (PID_FILE, self._directory.endpoint_file.name, DASHBOARD_PORT_FILE):
+                (self._directory.path / name).unlink(missing_ok=True)
+            process_supervisor.sweep()
+        return self._code
+
+    async def _ready(self, bus: Bus) -> list[str]:
+        replies = asyncio.create_task(self._plane.wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
+        stopped = asyncio.create_task(self._stop.wait())
+        await asyncio.wait({replies, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        if replies.done():
+            return replies.result()
+        replies.cancel()
+        return []
+
+    def _on_signal(self, number: int) -> None:
+        if self._stop.is_set():
+            self._supervisor.kill()
+            self._plane.kill()
+        self._code = 0 if number == signal.SIGTERM else 128 + number
+        self._stop.set()
+
+    def _on_process_change(self, notice: process_supervisor.Notice) -> None:
+        if notice.what != "started":
+            self._note(str(notice))
+        elif self._up:
+            self._record_processes()
+
+    def _record_processes(self) -> None:
+        file = UpFile(
+            supervisor=ProcessId.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks)
+        )
+        state_files.writer.submit(lambda: self._write_pid_file(file))
+
+    def _write_pid_file(self, file: UpFile) -> None:
+        try:
+            write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
+        except UsageError as error:
+            output.warn(str(error))
+
+    def _note(self, text: str) -> None:
+        """Print a message in the background, because stderr is usually a file in the state directory."""
+        state_files.writer.offer(lambda: output.note(text))
+
+
+def stop(home: Home, within: float, *, force: bool) -> int:
+    """Stop the broker and services of `reknit up`, and return the exit code.
+
+    Processes that are still running after ``within`` seconds are killed.
+
+    Raises:
+        UsageError: If jobs are running on the broker and ``force`` is not set.
+    """
+    directory = home.up
+    found = read_up_file(directory)
+    if found is None and not directory.controlled:
+        _clean(directory)
+        own = [job.name for job in home.jobs() if job.controlled]
+        more = (
+            f" (jobs with their own broker: {', '.join(own)}; stop them with `reknit stop --job NAME`)" if own else ""
+        )
+        output.note(f"nothing to stop: `reknit up` is not running on this machine{more}")
+        return 0
+    using = _running_jobs(home) if directory.controlled else []
+    if using and not force:
+        raise UsageError(
+            f"this broker is still used by {', '.join(using)}",
+            hint="stop each job with `reknit stop --job NAME`, or add --force to let the jobs train without a broker",
+        )
+    if using:
+        output.warn(
+            f"this broker is still used by {', '.join(using)}: training continues, but the membership cannot "
+            "change until `reknit up` runs again"
+        )
+    marks = [] if found is None else [found.supervisor, *found.children]
+    holder = _holder(directory)
+    if holder is not None:
+        marks.insert(0, holder)
+    left = _terminate(marks, within)
+    _clean(directory)
+    if left:
+        raise ReknitError(f"failed to stop {', '.join(f'{m.what} (pid {m.pid})' for m in left)}")
+    output.note("stopped the broker and the services of `reknit up`")
+    return 0
+
+
+def _running_jobs(home: Home) -> list[str]:
+    """Return the jobs that use the broker of `reknit up`, including those whose nodes all run on other machines."""
+    jobs = {job.name for job in home.jobs() if _uses(home, job.name)}
+    if (endpoint := home.up.endpoint()) is not None:
+        try:
+            jobs |= asyncio.run(_jobs_with_heartbeats(endpoint))
+        except ReknitError as error:  # It must remain possible to stop a broker that does not respond.
+            output.warn(f"failed to check for jobs on other machines: {error}")
+    return sorted(jobs)
+
+
+async def _jobs_with_heartbeats(endpoint: Endpoint) -> set[str]:
+    jobs: set[str] = set()
+
+    def on_heartbeat(job: str, heartbeat: AnyHeartbeat) -> None:
+        if not isinstance(heartbeat, ServerHeartbeat):  # Reduction servers can outlive the job's nodes.
+            jobs.add(job)
+
+    bus = await Bus.connect(endpoint, source="down", timeout=2.0)
+    try:
+        await bus.subscribe_heartbeats(on_heartbeat)
+        await asyncio.sleep(_HEARTBEAT_WINDOW)
+    finally:
+        await bus.close()
+    return jobs
+
+
+def _uses(home: Home, job: str) -> bool:
+    directory = home.job(job)
+    return broker_lookup.store_directory(home, directory) == home.up and bool(directory.claimed())
+
+
+def _holder(directory: ControlDirectory) -> ProcessId | None:
+    """Identify the `reknit up` process from its lock file, which also works while the process is still starting."""
+    if not directory.controlled:
+        return None
+    what, _, pid = directory.holder().partition(" ")
+    return ProcessId.of(int(pid), what) if what == "up" and pid.isdigit() else None
+
+
+def _terminate(marks: list[ProcessId], within: float) -> list[ProcessId]:
+    """Stop the processes of `reknit up`, and return those that could not be killed.
+
+    The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds, all remaining
+    processes receive SIGKILL.
+    """
+    for mark in marks[:1]:
+        _signal(mark, signal.SIGTERM)
+    _wait(marks, within)
+    for mark in marks:
+        _signal(mark, signal.SIGKILL)
+    return _wait(marks, 3.0)
+
+
+def _signal(mark: ProcessId, number: int) -> None:
+    if not mark.alive:
+        return
+    try:
+        os.kill(mark.pid, number)
+    except ProcessLookupError:
+        pass
+    except PermissionError as error:
+        raise ReknitError(f"{mark.what} (pid {mark.pid}) belongs to another user") from error
+
+
+def _wait(marks: list[ProcessId], within: float) -> list[ProcessId]:
+    deadline = time.monotonic() + within
+    while (left := [mark for mark in marks if mark.alive]) and time.monotonic() < deadline:
+        time.sleep(0.02)
+    return left
+
+
+def _clean(directory: ControlDirectory) -> None:
+    for name in (PID_FILE, directory.endpoint_file.name, DASHBOARD_PORT_FILE):
+        (directory.path / name).unlink(missing_ok=True)

@@ -1,0 +1,458 @@
+"""Tracks the assignment of work items (shards) to workers, based on the event log. All functions are pure.
+
+A `Lease` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`, `later`, `held`,
+`done` and `failed_shards`.
+
+Assignments have no timeout, because agents report the failures of their workers. The shards of a worker that has exited
+are requeued immediately. If the worker may still be alive, for example because its node is unreachable, its shards
+become available to other workers, but its results are accepted until the shards are reassigned.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping
+
+from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    FailedShard,
+    Grant,
+    JobFinished,
+    JobSubmitted,
+    LeaseGranted,
+    Logged,
+    ResultsPublished,
+    ShardResult,
+    ShardsReported,
+    ShardsRequeued,
+    Spans,
+    WorkerDying,
+    WorkerExited,
+    WorkerFailed,
+    WorkerLeasing,
+    WorkerStarted,
+    WorkerStuck,
+    WorldChanged,
+)
+from reknit.job.run import lifecycle
+
+from . import ranges
+
+AREAS = ("job", "node", "worker", "world", "lease", "work")
+"""The event categories that must be read from the event log to track leased work items."""
+_CRASHES = frozenset({-4, -6, -7, -8, -11})
+"""Exit codes of processes that crashed with SIGILL, SIGABRT, SIGBUS, SIGFPE or SIGSEGV."""
+READ = (*AREAS, "results")
+"""The event categories that must be read from the event log to collect the results of leased work items."""
+Holder = tuple[str, int]
+"""A worker process, identified by its ID and its initial incarnation."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Assignment:
+    """Work items (shards) that were assigned to a worker, which has not yet completed or returned them."""
+
+    holder: Holder
+    token: int
+    shards: Spans
+    lapsed: bool = False  # Whether the holder is frozen or unreachable, so that the shards may be granted to others.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Lease:
+    """A named queue of work items (shards) that are distributed among workers, with the status of each item.
+
+    Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of unresponsive workers,
+    and failed shards that are retried (`later`).
+    """
+
+    opened: WorkerLeasing  # The event with which the run's first worker opened the lease.
+    again: Spans = ()  # Shards that were returned, or released when their worker died.
+    todo: Spans = ()  # Shards that have never been granted.
+    later: Spans = ()  # Shards that failed and will be retried.
+    held: tuple[Assignment, ...] = ()
+    done: Spans = ()
+    failed_shards: Spans = ()  # Shards that failed too often and are not retried.
+    requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)  # Pending request sizes, in request order.
+    ahead: frozenset[Holder] = frozenset()  # Workers that prefetch, and thus accept returned shards at any time.
+    refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)  # Workers whose lease arguments differ.
+    # Errors of each unfinished shard.
+    failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    late: int = 0  # Number of acknowledgments that were ignored as late or duplicate.
+    moved: bool = False  # Whether a shard has been completed in this run.
+
+    @property
+    def total(self) -> int:
+        """The total number of work items (shards) to process, over all epochs."""
+        return self.opened.shards * self.opened.epochs
+
+    @property
+    def free(self) -> tuple[Spans, ...]:
+        """The work items (shards) that can be assigned to a worker now, as sets of ranges in order of priority."""
+        return self.again, self.todo, *(held.shards for held in self.held if held.lapsed), self.later
+
+    @property
+    def over(self) -> bool:
+        """Whether every work item (shard) has been completed or has failed permanently."""
+        return ranges.size(self.done) + ranges.size(self.failed_shards) == self.total
+
+
+def _new_lease(opened: WorkerLeasing) -> Lease:
+    """Create a queue of work items (shards) in which none has been assigned to a worker yet."""
+    return Lease(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
+
+
+def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
+    """Describe how a worker's work items differ from those already registered under that name; empty if equal."""
+    for name, what in (("items", "items"), ("size", "items per shard"), ("epochs", "epochs"), ("shards", "shards")):
+        if getattr(opened, name) != getattr(other, name):
+            return f"the lease has {getattr(opened, name)} {what}, but this worker has {getattr(other, name)}"
+    if opened.source and other.source and opened.source != other.source:
+        return "this worker has different items or a different item order"
+    return ""
+
+
+def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
+    """Record that work items were assigned to a worker, unless they are already taken or the worker has left."""
+    holder = grant.worker, grant.incarnation
+    if holder not in lease.requests and holder not in lease.ahead:
+        return lease
+    lease = dataclasses.replace(lease, requests=_without(lease.requests, holder))
+    taken = ranges.intersection(grant.shards, ranges.union(*lease.free))
+    if not taken:
+        return lease
+    others = (dataclasses.replace(h, shards=ranges.subtract(h.shards, taken)) if h.lapsed else h for h in lease.held)
+    return dataclasses.replace(
+        lease,
+        again=ranges.subtract(lease.again, taken),
+        todo=ranges.subtract(lease.todo, taken),
+        later=ranges.subtract(lease.later, taken),
+        held=(*(h for h in others if h.shards), Assignment(holder, token, taken)),
+    )
+
+
+def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
+    """Record the work items that a worker has completed, returned or failed, and its request for more.
+
+    Items that are no longer assigned to the worker under the reported fencing token are ignored.
+    """
+    holder = event.worker, event.incarnation
+    # The report shows that the worker is alive.
+    lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)
+    for part in event.done:
+        lease, accepted = _release(lease, holder, part.token, part.shards)
+        failures = {n: why for n, why in lease.failures.items() if not ranges.contains(accepted, n)}
+        late = lease.late + ranges.size(part.shards) - ranges.size(accepted)
+        done, moved = ranges.union(lease.done, accepted), lease.moved or bool(accepted)
+        lease = dataclasses.replace(lease, done=done, failures=failures, late=late, moved=moved)
+    for part in event.returned:
+        lease, accepted = _release(lease, holder, part.token, part.shards)
+        lease = _return_to_queue(lease, accepted)
+    for failed in event.failed:
+        lease, accepted = _release(lease, holder, failed.token, ((failed.number, failed.number + 1),))
+        if accepted:
+            lease = _count_failure(_return_to_queue(lease, accepted), failed.number, failed.reason)
+    if event.returned:
+        lease = dataclasses.replace(lease, ahead=lease.ahead - {holder})
+    if not event.want:  # Any earlier request remains pending.
+        return lease
+    ahead = lease.ahead | {holder} if event.want > 1 else lease.ahead - {holder}
+    return dataclasses.replace(lease, requests={**_without(lease.requests, holder), holder: event.want}, ahead=ahead)
+
+
+def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
+    """Remove work items from a worker's assignment, and return the updated work queue and the removed items.
+
+    Only items that were assigned to the worker with the fencing token `token` are removed.
+    """
+    for i, held in enumerate(lease.held):
+        if (held.holder, held.token) == (holder, token):
+            left, accepted = ranges.subtract(held.shards, shards), ranges.intersection(held.shards, shards)
+            rest = (dataclasses.replace(held, shards=left),) if left else ()
+            return dataclasses.replace(lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])), accepted
+    return lease, ()
+
+
+def _return_to_queue(lease: Lease, shards: Spans) -> Lease:
+    """Return work items (shards) to the front of the queue, so that they are assigned to another worker next."""
+    return _defer_failed(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
+
+
+def _count_failure(lease: Lease, number: int, why: str) -> Lease:
+    """Record a failed attempt to process a work item (shard). A worker that is processing it keeps it."""
+    if ranges.contains(lease.done, number):
+        return lease
+    return _defer_failed(
+        dataclasses.replace(lease, failures={**lease.failures, number: (*lease.failures.get(number, ()), why)})
+    )
+
+
+def _defer_failed(lease: Lease) -> Lease:
+    """Move failed work items to the end of the queue, and stop retrying those that have failed too often."""
+    failed = ranges.intersection(
+        ranges.from_numbers(lease.failures), ranges.union(lease.again, lease.todo, lease.later)
+    )
+    if not failed:
+        return lease
+    tries = lease.opened.tries
+    exhausted = ranges.intersection(
+        failed, ranges.from_numbers(n for n, reasons in lease.failures.items() if len(reasons) >= tries)
+    )
+    return dataclasses.replace(
+        lease,
+        again=ranges.subtract(lease.again, failed),
+        todo=ranges.subtract(lease.todo, failed),
+        later=ranges.subtract(ranges.union(lease.later, failed), exhausted),
+        failed_shards=ranges.union(lease.failed_shards, exhausted),
+    )
+
+
+def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Holder, int]]:
+    """Requeue the work items of all workers that match `gone`.
+
+    Returns the updated lease, and the item that each of these workers was processing.
+    """
+    in_progress: dict[Holder, int] = {}
+    freed: Spans = ()
+    for held in lease.held:
+        if gone(held.holder):
+            in_progress.setdefault(held.holder, held.shards[0][0])  # Workers process shards in grant order.
+            freed = ranges.union(freed, held.shards)
+    lease = dataclasses.replace(
+        lease,
+        held=tuple(held for held in lease.held if not gone(held.holder)),
+        requests={holder: want for holder, want in lease.requests.items() if not gone(holder)},
+        ahead=frozenset(holder for holder in lease.ahead if not gone(holder)),
+        refused={holder: why for holder, why in lease.refused.items() if not gone(holder)},
+    )
+    return _return_to_queue(lease, freed), in_progress
+
+
+def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
+    """Make the work items of unresponsive workers available to others, or revert this when the workers reconnect.
+
+    An unresponsive worker's pending request is dropped. The worker repeats the request after reconnecting.
+    """
+    held = tuple(dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held)
+    requests = {holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))}
+    ahead = frozenset(holder for holder in lease.ahead if not (lapsed and matches(holder)))
+    return dataclasses.replace(lease, held=held, requests=requests, ahead=ahead)
+
+
+def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
+    """Requeue the given permanently failed work items (shards), or all of them if `numbers` is empty."""
+    wanted = ranges.intersection(lease.failed_shards, ranges.from_numbers(numbers)) if numbers else lease.failed_shards
+    failures = {n: why for n, why in lease.failures.items() if not ranges.contains(wanted, n)}
+    lease = dataclasses.replace(lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures)
+    return _return_to_queue(lease, wanted)
+
+
+def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
+    """Return the work items (shards) that failed too often to be retried, each with its last error."""
+    some = lease.failed_shards if limit is None else ranges.take_lowest(lease.failed_shards, limit)
+    return tuple(FailedShard(number=n, reason=lease.failures[n][-1]) for n in ranges.numbers(some))
+
+
+def _without(requests: Mapping[Holder, int], holder: Holder) -> Mapping[Holder, int]:
+    return {other: want for other, want in requests.items() if other != holder}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Leases:
+    """All work queues (leases) of a job's latest run, including those carried over from earlier runs."""
+
+    run: str = ""
+    outcome: str = ""  # The run's outcome; empty until the run ends.
+    leases: Mapping[str, Lease] = dataclasses.field(default_factory=dict)
+    token: int = 0  # Fencing token of the job's latest grant.
+    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # The node of each worker that uses leases.
+    gone: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Highest dead incarnation of each worker.
+    # The lease and shard that each worker was processing when it stopped, kept until the cause is known.
+    in_progress: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
+
+    @property
+    def current_leases(self) -> dict[str, Lease]:
+        """The work queues (leases) that workers have opened in the latest run, by name."""
+        return {name: lease for name, lease in self.leases.items() if lease.opened.run == self.run}
+
+
+def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+    """Return the state of a job's leased work items after one event, or the same object if it has no effect."""
+    match event:
+        case JobSubmitted() if lifecycle.is_run_start(event, known.run, over=bool(known.outcome)):
+            return _reset_for_new_run(known, event)
+        case JobFinished() if lifecycle.is_run_end(event, known.run, over=bool(known.outcome)):
+            return dataclasses.replace(known, outcome=event.outcome)
+        case WorkerLeasing() if event.run == known.run or not known.run:  # The run is unknown after a log loss.
+            return known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
+        case LeaseGranted():  # A grant from an earlier run also consumes its token.
+            return _granted(known, event)
+    if not known.leases:
+        return known
+    match event:
+        case ShardsReported() if event.run == known.run and event.lease in known.leases:
+            return _reported(known, event)
+        case ShardsRequeued() if event.lease in known.leases:
+            return _with(known, event.lease, _requeue(known.leases[event.lease], event.shards))
+        case WorkerFailed():
+            return _record_item_failure(_freed(known, event.worker, event.incarnation), event.worker, event.error)
+        case WorkerDying():
+            return _release_dead_worker(known, event.worker, event.incarnation)
+        case WorkerExited():
+            return _record_item_failure(
+                _release_dead_worker(known, event.worker, event.incarnation),
+                event.worker,
+                _describe_worker_failure(event),
+            )
+        case WorkerStarted():
+            return _release_dead_worker(known, event.worker, event.incarnation - 1)
+        case WorkerStuck() if event.state[:1] in ("T", "R"):
+            return _lapse(known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T")
+        case AgentLeft() | AgentJoined(again=0):
+            return _lapse(known, lambda holder: known.nodes.get(holder[0]) == event.node, lapsed=True)
+        case WorldChanged(mode="ring") if event.removed:
+            return _lapse(known, lambda holder: holder[0] in event.removed, lapsed=True)
+    return known
+
+
+def _with(known: Leases, name: str, lease: Lease) -> Leases:
+    return dataclasses.replace(known, leases={**known.leases, name: lease})
+
+
+def _reset_for_new_run(known: Leases, event: JobSubmitted) -> Leases:
+    """Reset the work queues for a new run. A resumed run keeps the completed items and retries the failed ones."""
+    resumes = not event.fresh and (known.outcome != "completed" or event.resume)
+    kept = {}
+    for name, lease in known.leases.items() if resumes else ():
+        free, _ = _release_holders(lease, lambda _holder: True)
+        moved = bool(lease.done and lease.failures)  # If some shards succeeded, the script itself works.
+        kept[name] = dataclasses.replace(_requeue(free, ()), failures={}, moved=moved)
+    return Leases(event.run, leases=kept, token=known.token)
+
+
+def _opened(known: Leases, event: WorkerLeasing) -> Leases:
+    lease, holder = known.leases.get(event.lease), (event.worker, event.incarnation)
+    known = dataclasses.replace(
+        known, nodes={**known.nodes, event.worker: event.node}, in_progress=_clear_in_progress(known, event)
+    )
+    differs = difference(lease.opened, event) if lease is not None else ""
+    if lease is None or (differs and lease.opened.run != event.run):
+        lease = _new_lease(event)
+    elif differs:
+        lease = dataclasses.replace(lease, refused={**lease.refused, holder: differs})
+    elif lease.opened.run != event.run:
+        lease = dataclasses.replace(lease, opened=event)
+    return _with(known, event.lease, lease)
+
+
+def _granted(known: Leases, event: LeaseGranted) -> Leases:
+    leases = dict(known.leases)
+    for grant in event.grants if event.run == known.run else ():
+        if grant.lease in leases and grant.incarnation > known.gone.get(grant.worker, 0):
+            leases[grant.lease] = _apply_grant(leases[grant.lease], grant, event.token)
+    return dataclasses.replace(known, leases=leases, token=max(known.token, event.token))
+
+
+def _reported(known: Leases, event: ShardsReported) -> Leases:
+    if event.incarnation <= known.gone.get(event.worker, 0):
+        return known  # The worker is dead, and its shards have been released.
+    holder = event.worker, event.incarnation
+    known = dataclasses.replace(known, in_progress=_clear_in_progress(known, event))
+    lease = _apply_report(known.leases[event.lease], event)
+    if event.left:
+        lease, in_progress = _release_holders(lease, lambda other: other == holder)
+        if holder in in_progress:
+            known = dataclasses.replace(
+                known, in_progress={**known.in_progress, event.worker: (event.lease, in_progress[holder])}
+            )
+    return _with(known, event.lease, lease)
+
+
+def _clear_in_progress(known: Leases, event: WorkerLeasing | ShardsReported) -> Mapping[str, tuple[str, int]]:
+    """Clear the record of the work item that a worker was processing when it stopped, because it is running again."""
+    return {worker: in_progress for worker, in_progress in known.in_progress.items() if worker != event.worker}
+
+
+def _release_dead_worker(known: Leases, worker: str, incarnation: int) -> Leases:
+    """Requeue a dead worker's work items, and ignore any further reports from that process."""
+    if worker not in known.nodes or incarnation <= known.gone.get(worker, 0):
+        return known
+    return dataclasses.replace(_freed(known, worker, incarnation), gone={**known.gone, worker: incarnation})
+
+
+def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
+    leases, in_progress = {}, dict(known.in_progress)
+    for name, lease in known.leases.items():
+        leases[name], unfinished = _release_holders(
+            lease, lambda holder: holder[0] == worker and holder[1] <= incarnation
+        )
+        if unfinished:
+            in_progress[worker] = name, next(iter(unfinished.values()))
+    return dataclasses.replace(known, leases=leases, in_progress=in_progress)
+
+
+def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
+    """Count a worker's failure as a failed attempt of the work item that it was processing, unless `why` is empty."""
+    if worker not in known.in_progress:
+        return known
+    name, shard = known.in_progress[worker]
+    known = dataclasses.replace(
+        known, in_progress={key: value for key, value in known.in_progress.items() if key != worker}
+    )
+    return _with(known, name, _count_failure(known.leases[name], shard, why)) if why else known
+
+
+def _describe_worker_failure(event: WorkerExited) -> str:
+    """Describe why a worker process failed; empty if it succeeded or the cause was external."""
+    if event.expected or event.code in EXTERNAL_EXIT_CODES:
+        return ""
+    if event.out_of_memory:
+        return "out of memory"
+    if event.code in _CRASHES:
+        return event.signal or f"signal {-event.code}"
+    return f"exit code {event.code}" if event.code > 0 else ""
+
+
+def _lapse(known: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
+    leases = {name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in known.leases.items()}
+    return dataclasses.replace(known, leases=leases)
+
+
+def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
+    """Read the results of a lease's completed work items (shards) from the event log.
+
+    A worker first publishes a result and then reports the shard as completed. The result is ignored if the shard had
+    been reassigned to a different worker by then.
+
+    Returns:
+        The results by shard number, and the number of shards that were completed or failed permanently.
+
+    Raises:
+        StateError: If results are missing from the event log.
+    """
+    known, given, found = Leases(), dict[Holder, list[ShardResult]](), dict[int, bytes]()
+    for logged in log:
+        event = logged.event
+        if isinstance(event, ResultsPublished):
+            if event.lease == lease:
+                given.setdefault((event.worker, event.incarnation), []).extend(event.results)
+            continue
+        before = known.leases[lease].done if lease in known.leases else ()
+        known = apply_event(known, event)
+        after = known.leases[lease].done if lease in known.leases else ()
+        if isinstance(event, ShardsReported) and event.lease == lease:
+            received, accepted = given.pop((event.worker, event.incarnation), []), ranges.subtract(after, before)
+            if accepted and len(received) != event.results:
+                raise StateError(
+                    f"cannot collect the results of reknit.lease({lease!r}): {event.worker} published "
+                    f"{event.results} results, but some are missing from the event log"
+                )
+            found |= {result.number: result.value for result in received if ranges.contains(accepted, result.number)}
+        elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):
+            # The lease was reset.
+            found = {number: value for number, value in found.items() if ranges.contains(after, number)}
+    one = known.leases.get(lease)
+    return found, ranges.size(one.done) + ranges.size(one.failed_shards) if one is not None else 0

@@ -1,0 +1,134 @@
+"""The result of verifying a run's sample ledger, as printed by `reknit ledger verify`."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from reknit._utils.formatting import format_count
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EpochProof:
+    """The result of checking that one epoch used each sample exactly once."""
+
+    epoch: int  # Zero-based epoch number.
+    steps: int  # Number of committed steps in this epoch, after rollbacks.
+    of: int  # Total number of steps in the epoch.
+    samples: int  # Number of samples in the committed steps.
+    once: bool  # True if the epoch is complete and used each sample exactly once.
+    # How the epoch was verified:
+    # * `counted`: every sample index was regenerated and counted.
+    # * `order`: the dataset is too large to count, but the order is a permutation by construction.
+    # * `drawn`: the workers counted that the script's sampler yielded each sample once.
+    # * `repeated`: the script's sampler yielded some samples more than once, which is allowed.
+    # * `unreported`: no worker reported the sampler's order.
+    how: str = "counted"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Proof:
+    """The result of verifying that a run used each sample exactly once per epoch."""
+
+    run: str = ""  # ID of the run, or empty if the event log has no runs.
+    outcome: str = ""  # `completed`, `failed` or `stopped`, or empty if the run has not finished.
+    epochs: tuple[EpochProof, ...] = ()  # One entry for each epoch with at least one committed step.
+    steps: int = 0  # Number of committed steps, after rollbacks.
+    from_checkpoint: int = 0  # Those of the steps that a checkpoint records as verified, and the event log lacks.
+    steps_in_all: int = 0  # Total number of steps in the run's schedule, or 0 if unknown.
+    samples: int = 0  # Number of samples in the committed steps.
+    rollbacks: int = 0  # Number of restores after the run had committed steps.
+    lost_steps: int = 0  # Recorded steps that rollbacks discarded. Steps lost before being recorded are not counted.
+    generations: int = 0  # Number of generations that contributed committed steps.
+    computed_again: int = 0  # Micro-batches that were recomputed because their worker failed.
+    compared: int = 0  # Micro-batches that two workers computed redundantly, and that passed the comparison.
+    duplicates: int = 0  # Steps that were recorded twice with identical contents.
+    problems: tuple[str, ...] = ()  # One sentence for each violation that was found.
+    missing: str = ""  # Description of the steps that have not run, if any.
+    claim: str = "every sample"  # Phrase for the data that was used exactly once per epoch.
+
+    @property
+    def ok(self) -> bool:
+        """Whether the check that each sample was used exactly once per epoch found no violations."""
+        return not self.problems
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the result of the sample verification as a JSON-serializable dict, including `ok`."""
+        plain: dict[str, Any] = {"ok": self.ok}
+        plain.update(dataclasses.asdict(self))
+        plain["epochs"] = [dataclasses.asdict(epoch) for epoch in self.epochs]
+        plain["problems"] = list(self.problems)
+        return plain
+
+    def text(self) -> str:
+        """Format the result of the sample verification as a readable report, with the overall result first."""
+        if not self.run:
+            return "the event log has no runs"
+        lines = [f"run {self.run}: {self._verdict()}"]
+        lines += [f"  {line}" for line in _epoch_lines(self.epochs)]
+        if self.steps:
+            of = f" of {self.steps_in_all}" if self.steps_in_all else ""
+            samples = f"{self.samples} samples, " if self.samples else ""  # The count may be unknown.
+            lines.append(
+                f"  {self.steps}{of} steps, {samples}"
+                f"{format_count(self.generations, 'generation')}, "
+                f"{format_count(self.computed_again, 'micro-batch', 'micro-batches')} recomputed"
+            )
+        if self.from_checkpoint:
+            earlier = format_count(self.from_checkpoint, "earlier step")
+            lines.append(f"  {earlier} verified when the restored checkpoint was saved")
+        if self.rollbacks and not self.lost_steps:
+            lines.append(
+                f"  resumed from a checkpoint {format_count(self.rollbacks, 'time')}; no recorded step was lost"
+            )
+        elif self.rollbacks:
+            lines.append(
+                f"  {format_count(self.rollbacks, 'rollback')} to a checkpoint: "
+                f"{format_count(self.lost_steps, 'recorded step')} discarded and repeated"
+            )
+        if self.missing:
+            lines.append(f"  {self.missing}")
+        lines += [f"  PROBLEM: {problem}" for problem in self.problems]
+        return "\n".join(lines)
+
+    def _verdict(self) -> str:
+        if self.problems:
+            return f"VERIFICATION FAILED, {format_count(len(self.problems), 'problem')}"
+        if not self.steps and not self.rollbacks:
+            return "no step was committed, so there is nothing to verify"
+        # The event log has only sample indices. Contents are checked only where two workers computed the same slot.
+        compared = (
+            f"compared on {format_count(self.compared, 'micro-batch', 'micro-batches')}"
+            if self.compared
+            else "not compared"
+        )
+        content = f"contents {compared}"
+        if self.steps and self.steps == self.steps_in_all and all(epoch.steps == epoch.of for epoch in self.epochs):
+            return f"{self.claim} was used in exactly one committed step per epoch (checked by index; {content})"
+        if not self.steps_in_all and self.outcome == "completed":  # A stream that has ended.
+            return f"{self.claim} was used in exactly one committed step (checked by index; {content})"
+        return f"{self.claim} so far was used in exactly one committed step (checked by index; {content})"
+
+
+_HOW = {
+    "counted": "each sample exactly once",
+    "order": "each sample exactly once (by construction)",
+    "drawn": "each sample exactly once (counted by the workers)",
+    "repeated": "each micro-batch once (the sampler repeats some samples)",
+    "unreported": "each micro-batch once (the sampler's order was not reported)",
+}
+
+
+def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
+    verified = [epoch for epoch in epochs if epoch.once]
+    lines = []
+    if len(verified) > 5:  # Summarize many identical lines.
+        first, last = verified[0], verified[-1]
+        lines.append(
+            f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(verified)} verified, {first.samples} samples each"
+        )
+        epochs = tuple(epoch for epoch in epochs if not epoch.once)
+    for epoch in epochs:
+        state = _HOW[epoch.how] if epoch.once or epoch.steps == epoch.of else "not complete"
+        lines.append(f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} samples, {state}")
+    return lines

@@ -1,0 +1,79 @@
+"""Finds the step, micro-batch and worker that used a given sample, by inverting the epoch's permutation."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+from reknit._utils.errors import UsageError
+from reknit.job.sampling import permutation
+from reknit.job.sampling.sample_order import SampleSchedule
+
+from .committed_steps import StepHistory
+
+_UNKNOWN = {
+    "drawn": "the script uses its own sampler, and the event log records only micro-batch indices",
+    "stream": "the dataset is a stream, whose samples have no indices",
+    "draws": "the script generates its batches itself",
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SampleUse:
+    """The training step, micro-batch and worker that used a given sample in one epoch."""
+
+    epoch: int
+    step: int | None = None  # In the step numbering of the run that committed it.
+    slot: int | None = None
+    worker: str = ""
+    generation: int | None = None
+    run: str = ""  # The run that committed the step, which may be an earlier run that this run resumed.
+    missing: str = ""  # The reason if no worker used the sample.
+
+
+def find_uses(line: StepHistory, sample: int) -> Iterator[SampleUse]:
+    """Yield where the sample with the given dataset index was used in each epoch that the run has started.
+
+    Raises:
+        UsageError: If the index is out of range or the sample order cannot be recomputed.
+    """
+    schedule = known_order(line)
+    if not 0 <= sample < schedule.samples:
+        raise UsageError(
+            f"sample index {sample} is out of range", hint=f"valid indices are 0 to {schedule.samples - 1}"
+        )
+    for epoch in range(-(-line.end // schedule.steps_per_epoch)):
+        place = sample
+        if schedule.order == "shuffled":
+            place = permutation.position(sample, schedule.samples, schedule.seed, epoch)
+        yield _find_use(line, epoch, place)
+
+
+def known_order(line: StepHistory) -> SampleSchedule:
+    """Return the run's sample schedule. Raise `UsageError` if its sample order cannot be recomputed."""
+    schedule = line.schedule
+    if schedule is None:
+        raise UsageError(
+            "no worker has reported the size of the dataset yet", hint="try again after training has started"
+        )
+    if schedule.order in _UNKNOWN:
+        raise UsageError(
+            f"cannot determine from the event log where a sample was used: {_UNKNOWN[schedule.order]}",
+            hint="omit --sample to list which workers computed which steps, or log the indices in your script",
+        )
+    return schedule
+
+
+def _find_use(line: StepHistory, epoch: int, position: int) -> SampleUse:
+    assert line.schedule is not None
+    found = line.schedule.place_of(epoch, position)
+    if found is None:
+        return SampleUse(epoch, missing="skipped by drop_last")
+    step, slot = found
+    if line.inherited is not None and step < line.inherited.step:
+        return _find_use(line.inherited.line, epoch, position)  # Its batch size may differ.
+    span = line.at(step)
+    if span is None:
+        return SampleUse(epoch, step, slot, missing="no record of this step")
+    worker = next(worker for worker, first, end in line.known_owners[span.owner] if first <= slot < end)
+    return SampleUse(epoch, step, slot, worker, span.generation, line.run)

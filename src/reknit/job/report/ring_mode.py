@@ -1,0 +1,127 @@
+"""Derives the incidents of a job in ring mode from its events.
+
+Each membership change is an incident. The records of committed steps tell when it started and ended. They are published
+in batches, so a record may arrive after later membership changes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    CheckpointCommitted,
+    Event,
+    StepsCommitted,
+    WorkerExited,
+    WorkerRegistered,
+    WorkerStarted,
+    WorldChanged,
+)
+from reknit.job.status.status import Status
+
+from .incident import FAILURES, Incident, Kind
+from .timeline import Timeline
+
+
+def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
+    """Return the timeline after an event that the broker stored at a given time. ``status`` includes the event."""
+    match event:
+        case StepsCommitted() if event.run == status.run:
+            return _committed(timeline, event, at - event.age)
+        case CheckpointCommitted() if _is_training(timeline):
+            return dataclasses.replace(timeline, saving_seconds=timeline.saving_seconds + event.cost)
+        case WorldChanged() if status.world is event and event.status != "finished":
+            return _update_phase(_changed(timeline, event, status, at), status, at)
+        case AgentLeft() if status.interrupted:
+            return _interrupted(timeline, event, status, at)
+        case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited() if not _has_ring(timeline, status):
+            return _update_phase(timeline, status, at)
+    return timeline
+
+
+def disrupt(timeline: Timeline, at: float, generation: int = sys.maxsize) -> Timeline:
+    """Start an incident that lasts until a step of a given generation, or of a later one, is committed."""
+    start = at if timeline.progress_at is None else timeline.progress_at
+    return timeline.begin("end", start, at, generation=generation, last_step=timeline.reached)
+
+
+def is_paused(timeline: Timeline) -> bool:
+    """Return whether the latest incident has not reached the formation of a new ring."""
+    incident = timeline.incident
+    return incident.first_step_at is None and not (incident.marks and incident.marks[-1].phase == "restoring")
+
+
+def _is_training(timeline: Timeline) -> bool:
+    return timeline.incident.recovered_at is not None
+
+
+def _has_ring(timeline: Timeline, status: Status) -> bool:
+    return not is_paused(timeline) or status.interrupted
+
+
+def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float) -> Timeline:
+    if is_paused(timeline):
+        return timeline
+    worker = status.workers.get(next(iter(world.removed or world.added), ""))
+    node = worker.node if worker is not None else ""
+    kind: Kind = "resize"
+    # The departure of the last worker is not a planned change, because no ring is left to finish a step.
+    has_left = bool(world.removed) and not world.evidence
+    if not world.planned and not has_left and (world.removed or not world.added):
+        is_stuck = any(evidence.source in ("progress", "frozen") for evidence in world.evidence)
+        is_lost = node in status.nodes and not status.nodes[node].up
+        kind = "node lost" if is_lost else "hang" if is_stuck else "failure"
+    return disrupt(timeline, at, world.generation).amend(kind=kind, cause=world.reason, node=node)
+
+
+def _interrupted(timeline: Timeline, event: AgentLeft, status: Status, at: float) -> Timeline:
+    if not is_paused(timeline):
+        timeline = disrupt(timeline, at, status.world.generation + 1 if status.world is not None else 0)
+    incident = timeline.incident
+    if incident.kind not in {"start", *FAILURES}:
+        incident = dataclasses.replace(incident, kind="preemption", cause=f"all nodes left: {event.reason}", node="")
+    # Nodes that were killed are reported only when the job is submitted again.
+    left_at = incident.start if event.arrival else at
+    return timeline.with_incident(incident.enter("waiting_for_nodes", left_at, has_nodes=False))
+
+
+def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
+    incident, world = timeline.incident, status.world
+    if status.interrupted:
+        return timeline
+    if world is not None and world.status == "running" and world.generation >= incident.generation:
+        incident = incident.enter("restoring", at)
+    elif any(worker.state == "starting" for worker in status.workers.values()):
+        incident = incident.enter("setup", at)
+    elif status.workers:
+        is_returning = bool(incident.marks) and not incident.marks[-1].has_nodes
+        incident = incident.enter("startup" if is_returning else "waiting_for_nodes", at)
+    return timeline.with_incident(incident)
+
+
+def _committed(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline:
+    """Apply the record of some steps, the last of which was committed at a given time."""
+    timed = sum(event.times.values())
+    step_seconds = event.seconds / timed if timed else timeline.step_seconds
+    index = len(timeline.incidents) - 1
+    while index > 0 and timeline.incidents[index].generation > event.generation:
+        timeline = timeline.amend(index, start=at)  # The steps preceded this incident.
+        index -= 1
+    incident = timeline.incidents[index]
+    if incident.recovered_at is None or incident.step_seconds is None:
+        timeline = timeline.with_incident(_recover(incident, event, at, timeline.reached, step_seconds), index)
+    reached = max(timeline.reached, event.last + 1)
+    return dataclasses.replace(timeline, reached=reached, progress_at=at, step_seconds=step_seconds)
+
+
+def _recover(incident: Incident, event: StepsCommitted, at: float, reached: int, seconds: float | None) -> Incident:
+    if incident.first_step_at is None:
+        repeated = max(0, reached - event.first)
+        incident = dataclasses.replace(incident, first_step_at=at - event.seconds, repeated_steps=repeated)
+    if incident.recovered_at is None and event.last + 1 >= reached:
+        new_steps = event.last + 1 - max(reached, event.first)
+        incident = dataclasses.replace(incident, recovered_at=at - new_steps * (seconds or 0.0))
+    return dataclasses.replace(incident, step_seconds=incident.step_seconds or seconds)

@@ -1,0 +1,156 @@
+"""Diagnosis of hangs in restart mode: which ranks wait in a collective, and which ranks they wait for.
+
+The monitor raises an alert from this diagnosis. The membership service uses it for ``--stuck-after``, and to find the
+root cause after a collective has timed out. See docs/design/hangs.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from reknit._utils.formatting import format_names
+from reknit.events import Stall
+
+FIRST_STEP_FACTOR = 5.0  # The first step of a loop can include compilation, or skipping the batches before a resume.
+NO_NODE = "no node was identified as the cause"
+_UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")  # Their input shapes may differ between ranks.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Hang:
+    """The diagnosis of a job whose ranks make no progress."""
+
+    rank: int | None  # The first suspect, or None if the evidence does not identify one node.
+    description: str  # Names all suspects and the evidence.
+    stack: str  # Python stack of the first suspect; empty if it has not reported one.
+
+
+def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float) -> Hang | None:
+    """Return the diagnosis if a rank is stuck in a collective, or if all ranks are idle in ``state.loop()``.
+
+    Args:
+        stalls: The latest report of each rank, indexed by rank. ``None`` means that the rank is not stalled, has
+            exited, or has not reported.
+        nodes: The node of each rank.
+        timeout: Seconds that a rank must have waited in a collective.
+    """
+    waiting = {rank: stall for rank, stall in _waiting(stalls).items() if not stall.open_ended}
+    if not waiting:
+        return _idle_ranks(stalls, nodes, timeout)
+    # Creating a communicator is slow in a large job, and also waits for the ranks that still import their packages.
+    has_absent_rank = any(_is_absent(stall, timeout) for stall in stalls)
+    connect_timeout = timeout if has_absent_rank else timeout * FIRST_STEP_FACTOR
+    overdue = [
+        rank for rank, stall in waiting.items() if stall.seconds >= (connect_timeout if stall.connecting else timeout)
+    ]
+    return diagnose(stalls, nodes, overdue) if overdue else None
+
+
+def diagnose(stalls: Sequence[Stall | None], nodes: Sequence[str], overdue: Sequence[int]) -> Hang:
+    """Find the ranks for which the ``overdue`` ranks wait, either directly or through other waiting ranks."""
+    all_waiting = _waiting(stalls)
+    involved = _involved_ranks(all_waiting, overdue, len(stalls))
+    waiting = {rank: stall for rank, stall in all_waiting.items() if rank in involved}
+    if absent := sorted(involved - waiting.keys()):
+        return _verdict(absent, _describe_absence(absent, waiting), stalls, nodes)
+    suspects, description = _compare_calls(_blocking_ranks(waiting, len(stalls)), len(stalls))
+    return _verdict(suspects, description, stalls, nodes)
+
+
+def _waiting(stalls: Sequence[Stall | None]) -> dict[int, Stall]:
+    return {rank: stall for rank, stall in enumerate(stalls) if stall is not None and stall.collective}
+
+
+def _is_absent(stall: Stall | None, timeout: float) -> bool:
+    """Return whether a rank has a process group, but has not used it for ``timeout`` seconds."""
+    if stall is None or stall.collective or stall.starting:
+        return False
+    return stall.seconds >= timeout
+
+
+def _verdict(suspects: Sequence[int], description: str, stalls: Sequence[Stall | None], nodes: Sequence[str]) -> Hang:
+    first = stalls[suspects[0]]
+    stack = first.stack if first is not None else ""
+    is_every_rank = 1 < len(suspects) == len(nodes)
+    if is_every_rank or len({nodes[rank] for rank in suspects}) > 1:
+        return Hang(None, f"{description}; {NO_NODE}", stack)
+    return Hang(suspects[0], f"{description}; the cause is on node {nodes[suspects[0]]}", stack)
+
+
+def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: int) -> set[int]:
+    """Return the members of the groups in which the overdue ranks wait, of those in which they wait, and so on."""
+    involved: set[int] = set()
+    added = set(overdue)
+    while added:
+        involved |= added
+        groups = {waiting[rank].members for rank in added if rank in waiting}
+        added = {rank for members in groups for rank in members or range(size) if rank < size} - involved
+    return involved
+
+
+def _describe_absence(absent: Sequence[int], waiting: Mapping[int, Stall]) -> str:
+    direct = [stall for stall in waiting.values() if stall.members is None or absent[0] in stall.members]
+    longest = max(direct, key=lambda stall: stall.seconds)
+    entered = [rank for rank, stall in waiting.items() if stall.collective == longest.collective]
+    return (
+        f"{_ranks(absent)} did not reach {longest.collective}, "
+        f"which {_ranks(entered)} entered {longest.seconds:.0f} s ago"
+    )
+
+
+def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
+    """Return the ranks of the groups whose members all wait in that group, or all ranks if there is no such group."""
+    counts = Counter((stall.group, stall.members) for stall in waiting.values())
+    blocking = {
+        rank: stall
+        for rank, stall in waiting.items()
+        if counts[stall.group, stall.members] == len(stall.members or range(size))
+    }
+    return blocking or waiting
+
+
+def _idle_ranks(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float) -> Hang | None:
+    """Return a hang if every rank is in its training loop, but has neither completed a step nor run a collective."""
+    if not stalls:
+        return None
+    for stall in stalls:
+        if stall is None or stall.idle_seconds is None:
+            return None
+        limit = timeout * FIRST_STEP_FACTOR if stall.first_step else timeout
+        if stall.idle_seconds < limit:
+            return None
+    description = f"no rank has completed a step or entered a collective for more than {timeout:g} s"
+    return _verdict(range(len(stalls)), description, stalls, nodes)
+
+
+def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str]:
+    """Return the suspects and a description of a hang in which no rank is absent."""
+    seconds = max(stall.seconds for stall in waiting.values())
+    calls = {rank: stall.collective for rank, stall in waiting.items()}
+    names = set(calls.values())
+    if len(names) == 1 and not names.pop().startswith(_UNEVEN_COLLECTIVES):
+        calls = {rank: f"{stall.collective} {stall.shapes}".strip() for rank, stall in waiting.items()}
+    (common, count), *others = Counter(calls.values()).most_common()
+    if not others:
+        subject = "all ranks" if len(calls) == size else _ranks(list(calls))
+        text = f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may have failed"
+        return list(calls), text
+    # A rank at a different position may be healthy, and have completed the collective in which its peers are stuck.
+    positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
+    is_comparable = len(positions) == 1 and not any(stall.open_ended or stall.connecting for stall in waiting.values())
+    minority = [rank for rank, call in calls.items() if call != common]
+    majority = [rank for rank, call in calls.items() if call == common]
+    if count == others[0][1]:
+        listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
+        return list(calls), f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
+    text = (
+        f"{_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
+        f"which {_ranks(majority)} entered {seconds:.0f} s ago"
+    )
+    return (minority if is_comparable else minority + majority), text
+
+
+def _ranks(ranks: Sequence[int]) -> str:
+    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {format_names([str(rank) for rank in ranks], 8)}"

@@ -1,0 +1,136 @@
+"""The rules for an operator's rollbacks and skipped steps. All functions are pure. See docs/design/rollback.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from reknit._utils.errors import UsageError
+from reknit.events import (
+    Event,
+    History,
+    HistoryChanged,
+    HistoryChangeRefused,
+    HistoryRequest,
+    JobRestartRequested,
+    JobSubmitted,
+    Part,
+    RollbackPoint,
+    StepRanges,
+)
+
+
+class RecordedChange(Part, frozen=True):
+    """A rollback or a skip, as it is stored next to the checkpoints."""
+
+    event: HistoryChanged
+    runs: tuple[str, ...]  # The run that has applied the change, and the runs that it was resumed from.
+    target_number: int | None = None  # The position of the rollback's checkpoint in the commit order.
+
+    def abandons(self, *, run: str, generation: int, step: int, number: int) -> bool:
+        """Return whether this change abandons a checkpoint, even one whose commit was still in progress."""
+        event = self.event
+        if event.request.rollback_to is None or self.target_number is None or run not in self.runs:
+            return False
+        precedes_rollback = run != event.run or generation < event.generation
+        follows_target = step > event.request.rollback_to or number > self.target_number
+        return precedes_rollback and follows_target
+
+
+def with_event(history: History, run: str, event: Event) -> History:
+    """Return the history of a run after one event."""
+    match event:
+        case JobSubmitted() if event.run == run:
+            return replace(event.history, may_be_stale=event.continuation is not None)
+        case JobRestartRequested(request=HistoryRequest() as request) if event.run == run:
+            return replace(history, pending=(*_without(history, request).pending, request))
+        case HistoryChanged() if event.run == run:
+            return _with_change(history, run, event)
+        case HistoryChangeRefused() if event.run == run:
+            return _without(history, event.request)
+    return history
+
+
+def with_records(history: History, run: str, changes: Sequence[RecordedChange]) -> History:
+    """Return the history of a run after the recorded changes of its lineage, oldest first."""
+    for change in changes:
+        history = _with_change(history, run, change.event)
+    return history
+
+
+def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list[RecordedChange]:
+    """Return the changes that concern a lineage, given some of its runs. A run that starts from scratch has none."""
+    return [change for change in changes if any(run in runs for run in change.runs)]
+
+
+def _with_change(history: History, run: str, event: HistoryChanged) -> History:
+    history = replace(_without(history, event.request), skipped_steps=event.skipped_steps)
+    if event.request.rollback_to is None:
+        return history
+    history = replace(history, rollback_steps=tuple(sorted({*history.rollback_steps, event.request.rollback_to})))
+    if event.run != run:
+        return history
+    return replace(history, rollback=RollbackPoint(generation=event.generation, step=event.request.rollback_to))
+
+
+def _without(history: History, request: HistoryRequest) -> History:
+    return replace(history, pending=tuple(other for other in history.pending if other.id != request.id))
+
+
+def has_same_options(first: HistoryRequest | None, second: HistoryRequest | None) -> bool:
+    """Return whether two commands request the same change, or both request none."""
+    if first is None or second is None:
+        return first is second
+    return replace(first, id=second.id) == second
+
+
+def without_repeated_rollback(request: HistoryRequest, changes: Sequence[RecordedChange]) -> HistoryRequest | None:
+    """Return what remains to be applied of a `reknit run` command's request, given the changes of its lineage.
+
+    The options may have been left in a batch script, so only a new `--resume RUN` repeats a recorded rollback.
+    """
+    earlier = [change.event.request for change in changes if change.event.request.rollback_to == request.rollback_to]
+    is_explicit = request.resume not in {"auto", "latest", *(one.resume for one in earlier)}
+    if request.rollback_to is None or not earlier or is_explicit:
+        return request
+    has_new_skips = request.skip_steps not in (None, *(one.skip_steps for one in earlier))
+    return replace(request, rollback_to=None) if has_new_skips else None
+
+
+def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int) -> StepRanges:
+    """Return the skipped steps after a request, given those before it and the run's latest step.
+
+    Raises:
+        UsageError: If the run would never reach one of the additional ranges.
+    """
+    if request.skip_steps is None:
+        return skipped
+    if not request.skip_steps:
+        return StepRanges()
+    step = latest_step if request.rollback_to is None else request.rollback_to
+    for first, last in request.skip_steps.ranges:
+        steps = StepRanges.of([(first, last)])
+        is_new = skipped | steps != skipped
+        if is_new and last <= step:
+            raise UsageError(
+                f"--skip-steps {steps} would have no effect, because training continues after step {step}",
+                hint=f"choose a checkpoint before step {first} with --rollback-to; steps count from 1",
+            )
+    return skipped | request.skip_steps
+
+
+def format_flags(request: HistoryRequest) -> str:
+    """Return the command-line options of a request."""
+    values = {"--rollback-to": request.rollback_to, "--skip-steps": request.skip_steps}
+    return " ".join(f"{flag} {value}" for flag, value in values.items() if value is not None)
+
+
+def describe_change(event: HistoryChanged) -> str:
+    """Return a message for the user about a change that the ranks have applied."""
+    parts = []
+    if event.request.rollback_to is not None:
+        parts.append(f"rolled back from step {event.previous_step} to step {event.request.rollback_to}")
+    if event.request.skip_steps is not None:
+        parts.append(f"recorded the steps to skip: {event.skipped_steps}")
+    return ", and ".join(parts)

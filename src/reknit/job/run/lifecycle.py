@@ -1,0 +1,376 @@
+"""The lifecycle of a run, derived from the event log. All functions are pure.
+
+Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when a user stops it.
+Until then, the same command resumes it from its latest checkpoint. A new node thus needs only the event log to decide
+whether to start a run, join one, or exit because the run has ended. See docs/design/runs.md.
+
+Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
+launchers have left. The module `resume` decides from which checkpoints a new run starts.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Literal
+
+from reknit._utils.errors import Unauthorized, UsageError
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    JobExpired,
+    JobFinished,
+    JobScaled,
+    JobSubmitted,
+    Logged,
+    Mode,
+)
+
+from .history import has_same_options
+
+Phase = Literal["new", "started", "interrupted", "resumed", "completed", "failed", "stopped"]
+_ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "stopped"}
+
+
+def is_open(run: str, *, over: bool) -> bool:
+    """Return whether a run has been submitted and has not ended. `run` is empty if the job has never run."""
+    return bool(run) and not over
+
+
+def is_run_start(event: JobSubmitted, run: str, *, over: bool) -> bool:
+    """Return whether a `JobSubmitted` event starts a new run: none is in progress, and the event is no duplicate."""
+    return not is_open(run, over=over) and event.run != run
+
+
+def is_run_end(event: JobFinished, run: str, *, over: bool) -> bool:
+    """Return whether a `JobFinished` event ends the run in progress. Duplicates and events of other runs do not."""
+    return is_open(run, over=over) and event.run == run
+
+
+def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
+    """Return whether all nodes of an unfinished run have left or were lost. The run resumes when a node joins.
+
+    `present` holds, for each node that has ever joined, whether it is currently present.
+    """
+    return is_open(run, over=over) and bool(present) and not any(present)
+
+
+def describe_nan_weights(parameter: str) -> str:
+    """Return the reason for the failure of a run that finished with NaN in the given parameter."""
+    return f"the final weights contain NaN, first in {parameter}"
+
+
+def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
+    """Return why a run fails, given the `save_error` of each finished worker, or None if any confirmed the save."""
+    if not save_errors or None in save_errors:
+        return None
+    # The writers finish last, and know the cause.
+    return (
+        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check that all nodes can "
+        "write to the same checkpoint directory, and run the job again"
+    )
+
+
+def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:
+    """Return whether a `node.left` event is stale because it refers to an earlier agent of the node.
+
+    `seq` is the stream sequence at which the current agent joined: 0 if unknown, and -1 if there is no agent. If the
+    node has a live process (`has_live_process`), third-party reports of its loss are also stale.
+    """
+    if 0 < event.joined < seq:
+        return True
+    return event.arrival > 0 and ((has_live_process and not event.swept) or seq not in (0, event.arrival))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Participation:
+    """Records when a node joined a run, whether it is still present, and whether it stayed until the end."""
+
+    seq: int  # Stream sequence of the node's latest join.
+    present: bool = True  # Whether the node has joined and has not been reported as gone.
+    done: bool = False  # Whether the node left after it had seen the end of the run.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RunState:
+    """The state of a job's latest run, derived from the event log."""
+
+    spec: JobSubmitted | None = None  # The run's submission; None if the job has never run.
+    seq: int = 0  # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
+    end: JobFinished | None = None  # The event that ended the run, if any.
+    parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)  # Participation by node name.
+    identities: frozenset[str] = frozenset()  # The scheduler-assigned run IDs of the participating nodes.
+    pauses: int = 0  # Number of times that the run resumed after all nodes were gone.
+    scaled: int = 0  # Number of workers last requested with `reknit scale`; 0 if it was not used.
+    mode: Mode = "ring"
+
+    @property
+    def run(self) -> str:
+        """The run's ID; empty if the job has never run."""
+        return self.spec.run if self.spec is not None else ""
+
+    @property
+    def open(self) -> bool:
+        """Whether the run has been submitted and has not ended."""
+        return is_open(self.run, over=self.end is not None)
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes that have joined and have not left."""
+        return tuple(name for name, part in self.parts.items() if part.present)
+
+    @property
+    def phase(self) -> Phase:
+        """The run's lifecycle phase, such as `started`, `interrupted` or `completed`, according to the event log.
+
+        A lost node counts as present until its loss is reported.
+        """
+        if self.spec is None:
+            return "new"
+        if self.end is not None:
+            return _ENDS[self.end.outcome]
+        if is_interrupted(self.run, [part.present for part in self.parts.values()], over=False):
+            return "interrupted"
+        return "resumed" if self.pauses else "started"
+
+
+def read(run_state: RunState, event: Event, seq: int) -> RunState:
+    """Return the run's state after one event. Events of other runs have no effect."""
+    match event:
+        case JobSubmitted():
+            # Even an ignored submission advances the sequence that the next compare-and-set must expect.
+            new = is_run_start(event, run_state.run, over=run_state.end is not None)
+            return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
+        case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
+            return dataclasses.replace(run_state, end=event)
+        case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
+            parts = {name: part for name, part in run_state.parts.items() if name != event.node}
+            named = run_state.identities | ({event.identity} if event.identity else frozenset())
+            again = run_state.pauses + (run_state.phase == "interrupted")
+            return dataclasses.replace(
+                run_state, parts={**parts, event.node: Participation(seq)}, identities=named, pauses=again
+            )
+        case JobExpired() if not run_state.open:
+            run_state = RunState()
+        case JobScaled() if run_state.open:
+            return dataclasses.replace(run_state, scaled=event.workers)
+        case AgentLeft() if (part := run_state.parts.get(event.node)) is not None and not is_stale_leave(
+            event, part.seq
+        ):
+            left = dataclasses.replace(part, present=False, done=event.done)
+            return dataclasses.replace(run_state, parts={**run_state.parts, event.node: left})
+    return run_state
+
+
+def run_state_of(log: Iterable[Logged]) -> RunState:
+    """Return the state of a job's latest run from its `job` and `node` events, given in log order."""
+    run_state = RunState()
+    for stored in log:
+        run_state = read(run_state, stored.event, stored.seq)
+    return run_state
+
+
+# --------------------------------------------------------------------------------------------------- Joining nodes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JoiningNode:
+    """A node that is about to start or join a run, with the settings from its `reknit run` command."""
+
+    spec: JobSubmitted  # The submission that the node would publish.
+    node: str  # The node's name.
+    node_asked: bool = False  # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
+    # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a later run.
+    identity: str = ""
+    rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
+    hosts_broker: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class StartDecision:
+    """The decision that a node requests a new run with the job submission `spec`.
+
+    `expect_last` is the sequence number of the previous submission, which prevents two nodes from both starting a run.
+    """
+
+    spec: JobSubmitted
+    expect_last: int
+    obeyed: bool = False  # The platform repeats a command whose `--resume never` has already been applied.
+    gives_up: str = ""  # ID of the open run that the new run cancels, if any.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JoinDecision:
+    """The decision that a node joins an existing run under the name `node`.
+
+    `interrupted` is True if the run had no nodes left.
+    """
+
+    spec: JobSubmitted
+    node: str
+    interrupted: bool
+    # The number of workers to scale to, because the command overrides the previous size; 0 for no change.
+    scale: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ExitDecision:
+    """The decision to exit without training, because the node's run has already ended."""
+
+    end: JobFinished
+
+
+def decide_join(
+    job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str], *, attended: bool = True
+) -> StartDecision | JoinDecision | ExitDecision:
+    """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
+
+    ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have abandoned the run.
+
+    Raises:
+        Unauthorized: If the node's secret does not match the job's.
+        UsageError: If a job with this name is running or was interrupted with a different command, if the node name is
+            taken, or if the job has its maximum number of nodes.
+    """
+    submitted, spec = joining.spec, run_state.spec
+    if spec is None:
+        return StartDecision(submitted, run_state.seq)
+    same = not _command_difference(spec, submitted)
+    # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
+    has_same_start = submitted.fresh == spec.fresh and has_same_options(submitted.history_request, spec.history_request)
+    repeated = same and joining.identity in run_state.identities and has_same_start
+    has_resume_option = not repeated and (submitted.fresh or submitted.resume)
+    obeyed = repeated and submitted.fresh
+    ring = run_state.mode == "ring"
+    if run_state.end is not None:
+        completed = run_state.end.outcome == "completed"
+        cut_off = ring and same and not has_resume_option and _was_cut_off(run_state, joining.node)
+        late = joining.identity == spec.run or (completed and (repeated or cut_off))
+        return (
+            ExitDecision(run_state.end)
+            if late
+            else StartDecision(submitted, run_state.seq, obeyed=obeyed and not completed)
+        )
+    has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
+    # A batch script may generate a new secret each time that it is requeued.
+    can_be_rejoined = ring and bool(run_state.parts)
+    is_abandoned = (has_other_secret and not alive) if can_be_rejoined else not attended
+    if is_abandoned:
+        return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
+    if has_other_secret:
+        raise Unauthorized(
+            f"this node's secret does not match the secret of job {job!r}",
+            hint="pass the same --secret-file on all nodes; the first node stores its secret in the file `secret` in "
+            "the job's directory",
+        )
+    if ring and has_resume_option and run_state.parts and not alive:
+        return StartDecision(submitted, run_state.seq, gives_up=spec.run)
+    like_torchrun = joining.rendezvous and not ring and submitted.mode != "ring"
+    if _replaces_host_of_other_job(spec, joining):
+        raise _conflict_error(job, run_state, submitted, alive or ("other nodes",))
+    if not same and not like_torchrun:
+        raise _conflict_error(job, run_state, submitted, alive)
+    interrupted = ring and (run_state.phase == "interrupted" or (not alive and bool(run_state.parts)))
+    # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale the job.
+    newer = interrupted and not repeated and spec.max_nodes == 1
+    wanted = submitted.nproc_per_node if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node) else 0
+    node = _unique_node_name(job, joining, alive)
+    if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
+        _check_capacity(job, spec, alive)
+    return JoinDecision(spec, node, interrupted, wanted if newer else 0)
+
+
+def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
+    """Return whether the survivors of a run have found the broker of a node that was started for another script."""
+    is_replacement = joining.hosts_broker and spec.continuation is not None
+    return is_replacement and _base(spec.script) != _base(joining.spec.script)
+
+
+def _was_cut_off(run_state: RunState, node: str) -> bool:
+    """Return whether the node may be one that left before the run ended, or a replacement for such a node."""
+    part = run_state.parts.get(node)
+    return not (part is not None and part.done) and any(not part.done for part in run_state.parts.values())
+
+
+def _conflict_error(job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]) -> UsageError:
+    assert run_state.spec is not None
+    different = _command_difference(run_state.spec, submitted)
+    if alive:
+        return UsageError(
+            f"job {job!r} is already running on {', '.join(sorted(alive))} with a different {different}",
+            hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
+        )
+    return UsageError(
+        f"job {job!r} has an interrupted run with a different {different}",
+        hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
+        "or choose another name with --job",
+    )
+
+
+def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
+    """Return a unique name for a joining node, adding a numeric suffix if its default name is taken."""
+    node = joining.node
+    if node in alive:
+        if joining.node_asked:
+            raise UsageError(f"job {job!r} already has a node named {node!r}", hint="choose another name with --node")
+        number = 2
+        while f"{node}-{number}" in alive:
+            number += 1
+        node = f"{node}-{number}"
+    return node
+
+
+def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> None:
+    # A single-node job runs its spares on that node.
+    more = -(-spec.spares // max(1, spec.nproc_per_node)) if spec.max_nodes > 1 else 0
+    limit = spec.max_nodes + more
+    if len(alive) >= limit:
+        raise UsageError(
+            f"job {job!r} is full: {len(alive)} of {limit} nodes have joined ({', '.join(sorted(alive))})",
+            hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
+        )
+
+
+def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
+    if existing.mode != submitted.mode:
+        return f"mode (--ring): {existing.mode} in the job, {submitted.mode} in this command"
+    return first_difference(existing, submitted)
+
+
+def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
+    """Describe how a new command's script or arguments differ from the existing job's; empty if they match."""
+    if _base(existing.script) != _base(submitted.script):
+        return f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this command"
+    for i, (job_arg, command_arg) in enumerate(itertools.zip_longest(existing.args, submitted.args)):
+        if job_arg != command_arg:
+            shown = ["nothing" if arg is None else repr(arg) for arg in (job_arg, command_arg)]
+            return f"script argument {i + 1}: {shown[0]} in the job, {shown[1]} in this command"
+    if existing.slots != submitted.slots:
+        return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
+    # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that directory.
+    if existing.init_from and submitted.init_from and _base(submitted.init_from) not in existing.init_from.split("/"):
+        return f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
+    return ""
+
+
+def _base(script: str) -> str:
+    # The same script may have a different path on another machine.
+    return script.rpartition("/")[2]
+
+
+def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
+    """Return the scheduler-assigned ID of the run that this process belongs to; empty if there is none.
+
+    `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its UID. A requeued Slurm
+    job keeps its ID and counts its steps from 0 again, so a completed step is not repeated. Each task of a Slurm array
+    has its own ID. A command that is typed at a terminal always means a new run, so only `given` applies there.
+    """
+    if given or at_terminal:
+        return given
+    if job := env.get("SLURM_JOB_ID", ""):
+        step = env.get("SLURM_STEP_ID", "")
+        return f"slurm-{job}" + (f".{step}" if step else "")
+    torch = env.get("TORCHELASTIC_RUN_ID", "")
+    return f"torchelastic-{torch}" if torch not in ("", "none") else ""

@@ -1,0 +1,119 @@
+"""Decides whether a command resumes the job's previous run. All functions are pure.
+
+The event log is lost if the broker's machine fails. The launcher therefore stores a record of the latest run
+next to the job's checkpoints, and the decisions here use that record. They do not depend on the run's mode.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection
+
+import msgspec
+
+from reknit._utils.errors import UsageError
+from reknit.events import HistoryRequest, JobSubmitted
+
+from .lifecycle import RunState, first_difference
+
+_HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
+
+
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The ID and command of a job's latest run, stored next to its checkpoints so that the run can be resumed.
+
+    The fields without a comment are those of ``JobSubmitted``.
+    """
+
+    run: str
+    script: str
+    args: tuple[str, ...] = ()  # Known only from the event log.
+    args_hash: str | None = None  # Replaces `args` in a stored record.
+    slots: int = 0
+    init_from: str = ""
+    resume_run: str = ""
+    first_run: str = ""
+    history_request: HistoryRequest | None = None
+    completed: bool = False  # Whether the run has completed.
+    term: int = 0
+    event_log: str = ""  # The incarnation of the event log that controls the run in this term.
+
+    @classmethod
+    def of(cls, spec: JobSubmitted) -> RunRecord:
+        """Create the record to store next to the checkpoints for a newly submitted run."""
+        return msgspec.convert(msgspec.structs.replace(spec, term=spec.term or 0), cls, from_attributes=True)
+
+    def redacted(self) -> RunRecord:
+        """Return the record with a hash in place of the script's arguments, which may contain secrets.
+
+        A file mode cannot protect them: object stores have none, and the checkpoint service may run as another user.
+        """
+        if not self.args:
+            return self
+        return msgspec.structs.replace(self, args=(), args_hash=_hash_args(self.args, self.run))
+
+    def difference_from(self, command: JobSubmitted) -> str:
+        """Describe how a new command differs from the one that started this run; empty if they match."""
+        args = self.args
+        if self.args_hash is not None:
+            if self.args_hash != _hash_args(command.args, self.run):
+                return "list of script arguments"
+            args = command.args
+        recorded = msgspec.structs.replace(
+            command, script=self.script, args=args, slots=self.slots, init_from=self.init_from
+        )
+        return first_difference(recorded, command)
+
+    @property
+    def runs(self) -> tuple[str, ...]:
+        """The ID of this run, followed by the ID of the run that it resumed, if any."""
+        return tuple(filter(None, (self.run, self.resume_run)))
+
+
+def hash_command(command: bytes, salt: bytes) -> str:
+    """Return a hash that may be public, although the command may contain a password."""
+    return hashlib.pbkdf2_hmac("sha256", command, salt, _HASH_ITERATIONS).hex()
+
+
+def _hash_args(args: tuple[str, ...], salt: str) -> str:
+    # One hash covers all arguments, so that they cannot be guessed one at a time.
+    return hash_command(json.dumps(args).encode(), salt.encode())
+
+
+def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
+    """Return whether the checkpoint directory records a different latest run than the event log does.
+
+    This happens if a launcher with another event log has started or continued a run in the meantime.
+    """
+    if record is None or run_state.spec is None:
+        return record is not None
+    return record.run != run_state.run or record.term > (run_state.spec.term or 0)
+
+
+def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | None:
+    """Return the job's latest run. If the checkpoint directory and the event log disagree, the directory is used."""
+    if run_state.spec is None or is_outdated(run_state, record):
+        return record
+    completed = run_state.phase == "completed" or (record is not None and record.completed)
+    return msgspec.structs.replace(RunRecord.of(run_state.spec), completed=completed)
+
+
+def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:
+    """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
+
+    ``saved`` holds the IDs of the runs that have checkpoints.
+
+    Raises:
+        UsageError: If there is a run to resume, but it was started with a different command.
+    """
+    if previous is None or previous.completed:
+        return ""
+    run = next((run for run in previous.runs if run in saved), "")
+    if run and (difference := previous.difference_from(command)):
+        raise UsageError(
+            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different {difference}",
+            hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
+            "or choose another name with --job",
+        )
+    return run

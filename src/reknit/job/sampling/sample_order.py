@@ -1,0 +1,247 @@
+"""Computes which samples belong to each micro-batch of each training step. The result is the same on all workers.
+
+A step consists of `slots` micro-batches of `micro_batch` samples each, taken in order from the epoch's permutation. The
+last step of an epoch divides the remaining samples evenly among as few micro-batches as possible. Batch normalization
+cannot train on a single sample, so a single remaining sample is either paired with a sample from the previous step or
+added to another micro-batch.
+
+If the script uses a custom sampler, the schedule contains only the number of micro-batches, not the sample indices.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from reknit._utils.errors import UsageError
+from reknit.events import Terms
+from reknit.events.common import Order
+
+if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
+
+ENDLESS = 1 << 40
+"""Placeholder for the number of steps in an epoch of unknown length, such as that of a stream."""
+UNBOUNDED_EPOCHS = 1_000_000
+"""A run with at least this many epochs is treated as one that trains until its script stops it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SampleSchedule:
+    """Maps the steps and micro-batches of a run to positions in its dataset."""
+
+    samples: int  # Length of the dataset, at least 1.
+    micro_batch: int  # Samples per micro-batch.
+    slots: int  # Micro-batches per step.
+    epochs: int
+    seed: int  # Root seed of the sample order and of each micro-batch's random numbers.
+    order: Order = "shuffled"
+    left_out: int = 0  # Samples dropped from each epoch by `drop_last`.
+    batches: int = 0  # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
+
+    def __post_init__(self) -> None:
+        for name in ("samples", "micro_batch", "slots", "epochs"):
+            if getattr(self, name) < 1:
+                what = {"samples": "the dataset is empty: the number of samples"}.get(name, name)
+                raise UsageError(
+                    f"{what} must be at least 1, but got {getattr(self, name)}",
+                    hint=f"make sure that {name} is positive",
+                )
+        if self.left_out >= self.samples:
+            raise UsageError(
+                f"drop_last drops all samples: the dataset has {self.samples}, fewer than one micro-batch of "
+                f"{self.micro_batch}",
+                hint="use a smaller batch_size, or set drop_last=False",
+            )
+
+    @classmethod
+    def of_stream(
+        cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
+    ) -> SampleSchedule:
+        """Create the sample schedule for a streaming dataset, which lasts `steps` steps or else `epochs` epochs."""
+        if steps is not None and steps < 1:
+            raise UsageError(f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer")
+        batches = (ENDLESS if steps is None else steps) * slots
+        return cls(1, micro_batch, slots, epochs if steps is None else 1, seed, order="stream", batches=batches)
+
+    @property
+    def endless(self) -> bool:
+        """Whether the number of steps per epoch is unknown, as with a streaming dataset."""
+        return self.steps_per_epoch >= ENDLESS
+
+    @property
+    def open_ended(self) -> bool:
+        """Whether the run ends when its dataset is exhausted or its script stops, rather than at a known step."""
+        return self.endless or self.epochs >= UNBOUNDED_EPOCHS
+
+    @property
+    def batch(self) -> int:
+        """The global batch size, which is the number of samples in a full step."""
+        return self.slots * self.micro_batch
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Number of steps per epoch, including a partial last step."""
+        if self.batches:
+            return -(-self.batches // self.slots)
+        return -(-self.taken // self.batch)
+
+    @property
+    def taken(self) -> int:
+        """Number of samples used per epoch, after `drop_last`. Not valid if the script uses a custom sampler."""
+        return self.samples - self.left_out
+
+    @property
+    def steps(self) -> int:
+        """Total number of steps in the run."""
+        total = self.steps_per_epoch * self.epochs
+        return min(total, self.most) if self.most else total
+
+    def of_steps(self, steps: int) -> SampleSchedule:
+        """Return a copy of the schedule that runs for `steps` steps, with as many epochs as that requires."""
+        if steps < 1:
+            raise UsageError(f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer")
+        return dataclasses.replace(self, epochs=-(-steps // self.steps_per_epoch), most=steps)
+
+    def epoch_of(self, step: int) -> int:
+        """Return the zero-based epoch that a step belongs to."""
+        return step // self.steps_per_epoch
+
+    def after(self, earlier: SampleSchedule, step: int) -> int:
+        """Return the step at which this schedule continues after `step` steps of the schedule `earlier`.
+
+        The sample order depends only on the dataset size and the seed, so a run can resume with a different batch size.
+
+        Raises:
+            UsageError: If the orders differ, or no step of this schedule starts at the same sample.
+        """
+        draws = self.order == earlier.order == "draws"  # Extending such a run does not affect its earlier steps.
+        if self.samples != earlier.samples and not draws:
+            raise UsageError(
+                f"the dataset has {self.samples} samples, but had {earlier.samples} in the earlier run, which "
+                "changes the sample order",
+                hint="resume with the same dataset, or load the weights into a new job with --init-from",
+            )
+        if self.seed != earlier.seed:
+            raise UsageError(
+                f"the seed is {self.seed}, but was {earlier.seed} in the earlier run, which changes the sample order",
+                hint=f"pass seed={earlier.seed} to ring.steps",
+            )
+        epoch, steps = (0, step) if draws else divmod(step, earlier.steps_per_epoch)
+        if steps and self._batching() != earlier._batching():
+            raise UsageError(
+                "the data loader samples or batches differently than in the earlier run, which stopped in the "
+                f"middle of epoch {epoch + 1}",
+                hint="resume with the same sampler, batch_size, drop_last and slots, or from a checkpoint at the end "
+                "of an epoch",
+            )
+        if self.batches or earlier.batches:
+            return epoch * self.steps_per_epoch + steps
+        used = steps * earlier.batch
+        # Whether a single last sample borrows one from the previous step depends on the batch size.
+        borrowed = steps and not draws and self.span(used // self.batch)[0] != earlier.span(steps)[0]
+        if used % self.batch or borrowed:
+            raise UsageError(
+                f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but was "
+                f"{earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier run. The run "
+                f"cannot resume after sample {used} of epoch {epoch + 1}, which is no longer a step boundary",
+                hint=f"use slots × micro_batch = {earlier.batch}, or another number that divides {used}",
+            )
+        return epoch * self.steps_per_epoch + used // self.batch
+
+    def _batching(self) -> tuple[object, ...]:
+        """Return the batching parameters that must stay the same when a run resumes in the middle of an epoch."""
+        drawn = (self.slots, self.micro_batch) if self.batches else ()
+        return self.order, self.left_out, drawn, self.batches if self.order == "drawn" else 0
+
+    def span(self, step: int) -> tuple[int, int]:
+        """Return the range `[first, end)` of the epoch's sample order that a training step uses.
+
+        With a custom sampler, the range counts micro-batches instead of samples.
+        """
+        if self.batches:
+            first = (step % self.steps_per_epoch) * self.slots
+            return first, min(first + self.slots, self.batches)
+        steps, batch, taken = self.steps_per_epoch, self.batch, self.taken
+        left = steps - 1 - step % steps
+        first = (step % steps) * batch
+        end = min(first + batch, taken)
+        if taken % batch == 1 and taken > batch > 2 and self.micro_batch > 1:
+            return first - (left == 0), end - (left == 1)
+        return first, end
+
+    def used(self, step: int) -> int:
+        """Return the number of micro-batches in a step, which can be fewer than `slots` at the end of an epoch."""
+        first, end = self.span(step)
+        if self.batches:
+            return end - first
+        used = -(-(end - first) // self.micro_batch)
+        return used - 1 if used > 1 and (end - first) // used < min(2, self.micro_batch) else used
+
+    def slot_span(self, step: int, slot: int) -> tuple[int, int]:
+        """Return the range `[first, end)` of the epoch's sample order that micro-batch `slot` of a step uses.
+
+        The range is empty if the step has no such micro-batch.
+        """
+        first, end = self.span(step)
+        count = end - first
+        used = self.used(step)
+        if slot >= used:
+            return end, end
+        size, extra = divmod(count, used)
+        start = first + slot * size + min(slot, extra)
+        return start, start + size + (1 if slot < extra else 0)
+
+    def place_of(self, epoch: int, position: int) -> tuple[int, int] | None:
+        """Return the step and micro-batch index that use the sample at `position` in an epoch's sample order.
+
+        Returns None if `drop_last` drops that sample.
+        """
+        if position >= self.taken:
+            return None
+        step = epoch * self.steps_per_epoch + position // self.batch
+        first, end = self.span(step)
+        if position >= end:  # The last step borrowed this sample to avoid a single-sample batch.
+            step += 1
+            first, end = self.span(step)
+        size, extra = divmod(end - first, self.used(step))
+        large = extra * (size + 1)  # Number of positions in the slots that have an extra sample.
+        offset = position - first
+        return step, offset // (size + 1) if offset < large else extra + (offset - large) // size
+
+    def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
+        """Return the dataset indices of the samples in micro-batch `slot` of a step, with shape `(n,)`.
+
+        `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if `micro_batch` is 2. This method
+        cannot be used if the script has a custom sampler.
+        """
+        if self.batches:
+            raise AssertionError("slot_samples is not available when the script uses a custom sampler")
+        from . import permutation  # noqa: PLC0415 - imports NumPy, which services do not need
+
+        first, end = self.slot_span(step, slot)
+        if self.order != "shuffled":
+            return permutation.in_order(first, end)
+        return permutation.shuffled(first, end, self.samples, self.seed, self.epoch_of(step))
+
+
+def schedule_of(terms: Terms) -> SampleSchedule:
+    """Return the sample schedule for a run configuration. Raise `UsageError` if the configuration is invalid."""
+    return SampleSchedule(**{field.name: getattr(terms, field.name) for field in dataclasses.fields(SampleSchedule)})
+
+
+def known_schedule(terms: Terms | None) -> SampleSchedule | None:
+    """Return the sample schedule for a run configuration, or None if the configuration is missing or invalid."""
+    try:
+        return schedule_of(terms) if terms is not None else None
+    except UsageError:
+        return None
+
+
+def slot_seed(seed: int, step: int, slot: int) -> int:
+    """Return the 63-bit seed for the torch, NumPy and Python random generators of one micro-batch."""
+    return xxhash.xxh3_64_intdigest(f"slot/{seed}/{step}/{slot}".encode()) >> 1

@@ -1,0 +1,48 @@
+"""Tracks the numerical faults of a run in restart mode, and summarizes them. All functions are pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+
+from reknit.events import Event, FaultKind, HistoryChanged, NumericalFaultReported
+from reknit.job.run.numerical_faults import describe_report
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NumericalFaults:
+    """The findings of the numerical checks in one run."""
+
+    latest: Mapping[FaultKind, NumericalFaultReported] = dataclasses.field(default_factory=dict)
+    rollbacks: int = 0
+    ended_attempt: int | None = None  # The generation of the latest attempt that a fault has ended.
+
+    def after(self, event: Event, run: str) -> NumericalFaults:
+        """Return the findings after an event, or the same object if the event has no effect."""
+        if not isinstance(event, NumericalFaultReported | HistoryChanged) or event.run != run:
+            return self
+        if isinstance(event, NumericalFaultReported):
+            return self._after_report(event)
+        step = event.request.rollback_to
+        latest = {kind: report for kind, report in self.latest.items() if _still_applies(report, step)}
+        return dataclasses.replace(self, latest=latest)
+
+    def _after_report(self, report: NumericalFaultReported) -> NumericalFaults:
+        """Return the findings after a report. If several ranks end an attempt, only the first report counts."""
+        if self.ended_attempt is not None and report.generation <= self.ended_attempt:
+            return self
+        return NumericalFaults(
+            latest={**self.latest, report.fault.kind: report},
+            rollbacks=self.rollbacks + (report.outcome == "detected"),
+            ended_attempt=report.generation if report.ends_attempt else self.ended_attempt,
+        )
+
+    def summarize(self) -> list[str]:
+        """Return a line for the latest fault of each kind."""
+        return [describe_report(report) for report in self.latest.values()]
+
+
+def _still_applies(report: NumericalFaultReported, rollback_to: int | None) -> bool:
+    """Return whether a report outlasts an operator's rollback or skip, either of which cancels a replay."""
+    is_undone = report.outcome == "ignored" and rollback_to is not None and rollback_to < report.fault.step
+    return not report.ends_attempt and not is_undone

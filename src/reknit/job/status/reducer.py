@@ -1,0 +1,547 @@
+"""Derives the status of a job from its events and heartbeats. All functions are pure.
+
+`apply_event` applies one event from the event log, and `apply_heartbeat` applies one heartbeat. The updates of nodes
+and alerts are in `reknit.job.status.nodes` and `reknit.job.status.alerts`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from reknit._utils import frozen
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Alert,
+    AlertSilenced,
+    AnyHeartbeat,
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    Event,
+    GrowthDeferred,
+    HistoryChanged,
+    HostsListed,
+    JobFinished,
+    JobInexact,
+    JobScaled,
+    JobStopRequested,
+    JobSubmitted,
+    LastStepReported,
+    LossSpikesChanged,
+    Member,
+    MilestoneReached,
+    NodeHeartbeat,
+    NodeQuarantined,
+    NodeReady,
+    NodeUnhealthy,
+    ReductionSelected,
+    ReductionServerJoined,
+    ReductionServerLeft,
+    ResumeChecked,
+    RingRecovered,
+    ServerHeartbeat,
+    ShardsPlanned,
+    SizeLimited,
+    StepsCommitted,
+    WorkerCaughtUp,
+    WorkerExited,
+    WorkerFailed,
+    WorkerFinished,
+    WorkerHeartbeat,
+    WorkerLeaving,
+    WorkerRefused,
+    WorkerRegistered,
+    WorkerStarted,
+    WorkerStuck,
+    WorkerUnreachable,
+    WorldChanged,
+)
+from reknit.job.leases import state
+from reknit.job.run import history, lifecycle, sizes
+
+from . import progress
+from .alerts import alerts_of, with_alert, with_silence
+from .exit_status import describe_worker_exit, exited_cleanly, failure_line
+from .nodes import count_exit, mark_node_found, record_last_seen, with_dead_agent, with_health, with_node
+from .status import (
+    GONE,
+    MAX_LOSS_POINTS,
+    MAX_MEMBERSHIP_RECORDS,
+    CheckpointStatus,
+    MembershipRecord,
+    Node,
+    Server,
+    Status,
+    Worker,
+    finite_or_none,
+)
+
+WorkerEvent = (
+    WorkerStarted
+    | WorkerRegistered
+    | WorkerRefused
+    | WorkerExited
+    | WorkerFailed
+    | WorkerLeaving
+    | WorkerCaughtUp
+    | WorkerFinished
+    | WorkerStuck
+    | WorkerUnreachable
+)
+
+
+def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
+    """Return the job status after applying one event from the event log.
+
+    Args:
+        status: The status before the event.
+        event: The event to apply.
+        now: The monotonic time at which the event was received.
+        wall: The Unix time at which the event was published.
+        seq: The event's stream sequence. If it is 0, stale events about a node's previous agent cannot be ignored.
+    """
+    leases = state.apply_event(status.leases, event)
+    status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
+    status = progress.with_event(status, event)
+    status = _with_history(status, event, now)
+    status = _with_size_limits(status, event)
+    if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
+        status = frozen.replace(status, numerical_faults=faults)
+    return status if status.leases is leases else frozen.replace(status, leases=leases)
+
+
+def _with_size_limits(status: Status, event: Event) -> Status:
+    limits = sizes.limits_after(status.size_limits, event, status.run)
+    if isinstance(event, WorldChanged) and event is status.world and event.mode == "restart":
+        limits = msgspec.structs.replace(limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at)
+        return frozen.replace(status, size_limits=limits, size_limit_reason=None)
+    if isinstance(event, SizeLimited) and (event.run, event.generation) == (status.run, limits.generation):
+        return frozen.replace(status, size_limit_reason=event.reason)
+    return status if limits is status.size_limits else frozen.replace(status, size_limits=limits)
+
+
+def _with_history(status: Status, event: Event, now: float) -> Status:
+    if (changed := history.with_event(status.history, status.run, event)) is status.history:
+        return status
+    if isinstance(event, HistoryChanged) and event.target is not None:
+        status = frozen.replace(status, saving=_saving(CheckpointStatus(), event.target, now))
+    return frozen.replace(status, history=changed)
+
+
+def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
+    status: Status, event: Event, now: float, wall: float, seq: int
+) -> Status:
+    change, over = frozen.replace, status.finished is not None
+    match event:
+        case NodeReady() | WorldChanged(mode="restart"):
+            return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
+        case WorkerFailed(unattributed=True):
+            return change(status, failure=event, restarted_in=0)
+        case WorkerFailed() if event.rank >= 0:
+            return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
+        case ResumeChecked() if event.run == status.run:
+            return _resume_checked(status, event)
+        case WorldChanged():
+            return _apply_membership_change(status, event, now, wall)
+        case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
+            return _submitted(status, event, now)
+        case JobScaled():
+            return change(status, wanted=event.workers, lost={}, partitioned=frozenset())
+        case GrowthDeferred() if event.run == status.run:
+            return change(status, deferred_growth=event)
+        case JobStopRequested():
+            return change(status, stopping=event.reason or "stop requested")
+        case JobInexact() if event.run == status.run:
+            return change(status, inexact={**status.inexact, event.worker: event.difference})
+        case JobFinished() if lifecycle.is_run_end(event, status.run, over=over):
+            return change(status, finished=event, lost={}, partitioned=frozenset())
+        case AgentJoined() | AgentLeft() | NodeQuarantined():
+            return with_node(status, event, wall, seq)
+        case WorkerUnreachable(refused=True):
+            return _apply_worker_event(with_dead_agent(status, event.address, wall), event, now)
+        case NodeUnhealthy() if event.run == status.run:
+            return with_health(status, event)
+        case HostsListed() if event.run == status.run:
+            return change(status, hosts=event.hosts)
+        case ReductionServerJoined() | ReductionServerLeft() if event.run == status.run:
+            return _apply_server_event(status, event, now)
+        case ReductionSelected() if event.run == status.run:
+            return change(status, reduction=event)
+        case ShardsPlanned():
+            return change(status, plan=event)
+        case StepsCommitted() if event.run == status.run:
+            return _committed(status, event, now)
+        case CheckpointRestored() if event.run == status.run:
+            return _apply_restore(status, event)
+        case MilestoneReached(milestone="restore") if event.run == status.run:
+            spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
+            return change(status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes)
+        case LastStepReported() if event.run == status.run:
+            return change(status, last_step_in=max(event.generation, status.last_step_in or 0))
+        case LossSpikesChanged() if event.run == status.run:
+            return change(status, loss_spikes=event.spikes)
+        case RingRecovered():
+            worlds = tuple(
+                change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
+            )
+            return change(status, worlds=worlds, committed_in=max(event.generation, status.committed_in))
+        case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
+            return change(status, saving=_saving(status.saving, event, now))
+        case Alert():
+            return with_alert(status, event, wall)
+        case AlertSilenced():
+            return with_silence(status, event)
+    return _apply_worker_event(status, event, now) if isinstance(event, WorkerEvent) else status
+
+
+def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Status:
+    """Update the job status with one heartbeat. Heartbeats of unknown or replaced workers and servers are ignored."""
+    return apply_heartbeats(status, ((heartbeat, now),))
+
+
+def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Status:
+    """Update the job status with a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
+    nodes, workers, servers = dict(status.nodes), dict(status.workers), dict(status.servers)
+    for heartbeat, now in _with_ranks(heartbeats):
+        if isinstance(heartbeat, NodeHeartbeat):
+            node = nodes.get(heartbeat.node) or Node(heartbeat.node)
+            nodes[heartbeat.node] = frozen.replace(node, heartbeat=heartbeat, last_heartbeat=now)
+            continue
+        if isinstance(heartbeat, ServerHeartbeat):
+            server = servers.get(heartbeat.server)
+            if server is not None and server.address == heartbeat.address:
+                servers[heartbeat.server] = frozen.replace(server, heartbeat=heartbeat, last_heartbeat=now)
+            continue
+        worker = workers.get(heartbeat.worker)
+        if worker is None or worker.incarnation != heartbeat.incarnation:
+            continue
+        workers[heartbeat.worker] = frozen.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
+        if (heartbeat.generation, heartbeat.committed) > status.ahead:
+            status = _apply_progress(status, heartbeat, now)
+    return progress.with_heartbeats(frozen.replace(status, nodes=nodes, workers=workers, servers=servers))
+
+
+def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:
+    """Yield each heartbeat, followed by the per-rank heartbeats that are embedded in it if it comes from a node."""
+    for heartbeat, now in heartbeats:
+        yield heartbeat, now
+        if isinstance(heartbeat, NodeHeartbeat):
+            yield from ((rank, now) for rank in heartbeat.ranks)
+
+
+def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
+    """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
+    moved = now if heartbeat.committed > 0 else status.moved
+    status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
+    if heartbeat.loss_finite and heartbeat.loss is not None and finite_or_none(heartbeat.loss) is not None:
+        return frozen.replace(status, not_finite=-1, finite_at=heartbeat.committed)
+    if not heartbeat.loss_finite and status.not_finite < 0:
+        return frozen.replace(status, not_finite=max(heartbeat.committed - 1, 0))
+    return status
+
+
+def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
+    saving = CheckpointStatus()
+    if event.continuation is not None and event.continuation.checkpoint is not None:
+        saving = _saving(saving, event.continuation.checkpoint, now)
+    return Status(
+        status.job,
+        saving=saving,
+        run=event.run,
+        spec=event,
+        mode=event.mode,
+        changed=now,
+        nodes={
+            name: Node(
+                name, node.host, labels=node.labels, capacity=node.capacity, seen=node.seen, arrival=node.arrival
+            )
+            for name, node in status.nodes.items()
+            if node.up
+        },
+        wanted=event.max_nodes * event.nproc_per_node,
+        **alerts_of(status),
+    )
+
+
+def _resume_checked(status: Status, event: ResumeChecked) -> Status:
+    if event.verdict == "differs" and status.resume_mismatch is None:
+        status = frozen.replace(status, resume_mismatch=event)
+    if event.test:
+        # The loops can find a difference after the repeated steps, which replaces the verdict of that test.
+        others = (test for test in status.resume_tests if test.step != event.step)
+        return frozen.replace(status, resume_tests=(*others, event))
+    return status if event.verdict in {"verified", "differs"} else frozen.replace(status, unverified_resume=event)
+
+
+def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:
+    """Record that a reduction server has joined or left. The address distinguishes processes that share a name."""
+    known = status.servers.get(event.server)
+    if isinstance(event, ReductionServerJoined):
+        server = Server(event.server, event.address, event.pid, since=now)
+    elif known is not None and known.address == event.address:
+        server = frozen.replace(known, left=True)
+    else:
+        return status
+    return frozen.replace(status, servers={**status.servers, event.server: server})
+
+
+def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
+    """Update the job status after a worker has loaded a checkpoint, rolling back the step count and loss curve."""
+    worker = status.workers.get(event.worker)
+    role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
+    workers = status.workers
+    if worker is not None and role is not None and worker.state == "syncing":
+        workers = {**workers, event.worker: frozen.replace(worker, state=role, current=True)}
+    losses = tuple(point for point in status.losses if point[0] < event.step)
+    saving = frozen.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
+    return frozen.replace(
+        status,
+        committed=event.step,
+        committed_in=event.generation,
+        losses=losses,
+        loss=losses[-1][1] if losses else None,
+        saving=saving,
+        not_finite=-1,
+        finite_at=0,
+        workers=workers,
+    )
+
+
+def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
+    count = event.last + 1
+    if event.generation < status.committed_in or count <= status.committed:
+        return status
+    status = frozen.replace(
+        status,
+        committed=count,
+        committed_in=event.generation,
+        moved=now,
+        computed_again=status.computed_again + event.computed_again,
+    )
+    if event.loss is None:
+        return status
+    if finite_or_none(event.loss) is None:
+        if count < status.finite_at and status.not_finite < 0:
+            return frozen.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
+        first = event.last if status.not_finite < 0 else status.not_finite
+        return frozen.replace(status, loss=event.loss, not_finite=first)
+    losses = (*status.losses, (event.last, event.loss))
+    losses = losses[::2] if len(losses) > MAX_LOSS_POINTS else losses
+    return frozen.replace(status, loss=event.loss, losses=losses, not_finite=-1)
+
+
+def _saving(
+    saving: CheckpointStatus, event: CheckpointRequested | CheckpointCommitted | CheckpointFailed, now: float
+) -> CheckpointStatus:
+    match event:
+        case CheckpointRequested():
+            return frozen.replace(saving, requested=event.at_step > saving.step)
+        case CheckpointCommitted():
+            return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
+        case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
+            return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
+        case CheckpointFailed():
+            return frozen.replace(
+                saving, requested=False, failed=event.reason, failed_id=event.checkpoint, failures=saving.failures + 1
+            )
+
+
+def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Status:
+    """Update the job status with an event about one worker, such as its start, failure or exit."""
+    name, incarnation = event.worker, event.incarnation
+    known = status.workers.get(name)
+    if known is not None and incarnation < known.incarnation:
+        return status
+    if isinstance(event, WorkerUnreachable) and not (event.refused or event.lost):
+        return status  # A timeout alone does not prove that the worker has failed.
+    if known is None or incarnation > known.incarnation:
+        known = Worker(name, incarnation, since=now)
+    if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
+        status = frozen.replace(status, terms=event.terms)
+    if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
+        return status  # The worker registered again after reconnecting to the broker.
+    worker = _update_worker(known, event)
+    if isinstance(event, WorkerStarted | WorkerRegistered):
+        status = mark_node_found(status, event.node)
+    if isinstance(event, WorkerExited):
+        status = count_exit(status, known, event)
+    if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and status.world is not None:
+        members = status.world.members
+        role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), worker.state)
+        worker = frozen.replace(worker, state=role)
+    if isinstance(event, WorkerRegistered) and status.has_state_source:
+        worker = frozen.replace(worker, state="syncing")
+    return frozen.replace(status, workers={**status.workers, name: worker})
+
+
+def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR0911 - One case per event type.
+    change = frozen.replace
+    match event:
+        case WorkerStarted():
+            return change(worker, node=event.node, pid=event.pid)
+        case WorkerRegistered():
+            return change(worker, node=event.node, pid=event.pid, state="ready", note="", current=False)
+        case WorkerCaughtUp():
+            note = f"caught up at step {event.step}" if worker.state == "syncing" else worker.note
+            state = "ready" if worker.state == "syncing" else worker.state
+            return change(worker, state=state, note=note, current=True)
+        case WorkerRefused():
+            return change(worker, state="refused", note=event.reason)
+        case WorkerExited():
+            state = "finished" if exited_cleanly(event) and worker.state != "lost" else "dead"
+            return change(worker, node=event.node, state=state, note=describe_worker_exit(event), exit=event, stuck="")
+        case WorkerFailed():
+            return change(worker, note=failure_line(event))
+        case WorkerLeaving():
+            return change(worker, state="leaving", note=event.reason)
+        case WorkerFinished():
+            return change(worker, state="finished", note=f"finished after step {event.step}")
+        case WorkerUnreachable():
+            note = event.error if event.lost else f"connection to {event.address} was refused"
+            return worker if worker.state in GONE else change(worker, state="lost", note=note, current=False)
+        case WorkerStuck():
+            return change(worker, stuck="" if event.state.startswith(("R", "S")) else event.state)
+
+
+def _apply_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    """Apply a membership change in ring mode, and update which workers are active, lost or syncing."""
+    if world.run != status.run:
+        status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    members = {m.worker for m in world.members}
+    before = {m.worker: m.incarnation for m in status.world.members} if status.world else {}
+    workers, lost = dict(status.workers), dict(status.lost)
+    for name in world.removed:
+        worker = workers.get(name)
+        if worker is not None and worker.incarnation > before.get(name, worker.incarnation):
+            lost[name] = world.reason  # The removed incarnation has already been replaced by a newer one.
+        elif worker is not None and worker.state not in ("leaving", "finished"):
+            lost[name] = world.reason
+            state = "dead" if worker.exit else "lost"
+            workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
+    _update_members(workers, world, now)
+    resumes = world.status == "running" and (status.world is None or status.world.status != "running")
+    filled = 0 < status.wanted <= len(members)
+    lost = {} if filled or world.status == "finished" else {w: why for w, why in lost.items() if w not in members}
+    line = MembershipRecord(
+        world.generation,
+        world.status,
+        tuple(m.worker for m in world.members),
+        world.reason,
+        world.added,
+        world.removed,
+        wall,
+        planned=world.planned,
+    )
+    status = frozen.replace(
+        status,
+        world=world,
+        changed=now,
+        began=now if resumes else status.began,
+        workers=workers,
+        lost=lost,
+        partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
+        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
+    )
+    return _update_joining_workers(status)
+
+
+def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
+    """Mark each worker as active, spare or syncing after a membership change.
+
+    If no worker has the training state yet, all start together and none needs to sync.
+    """
+    members = [_member(workers.get(m.worker), m, now) for m in world.members]
+    any_current = any(w.current for w in members)
+    for m, w in zip(world.members, members, strict=True):
+        current = w.current or (not any_current and world.status == "running")
+        state = w.state
+        if state not in ("leaving", "finished"):
+            state = m.role if current or not any_current else "syncing"
+        note = "" if state in (m.role, "syncing") else w.note
+        workers[m.worker] = w
+        if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):  # A copy is slow.
+            workers[m.worker] = frozen.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
+
+
+def _member(worker: Worker | None, member: Member, now: float) -> Worker:
+    if worker is None or worker.incarnation != member.incarnation:
+        return Worker(member.worker, member.incarnation, since=now)
+    return worker
+
+
+def _update_joining_workers(status: Status) -> Status:
+    """Mark the workers that wait to join as `syncing` if the ring can provide the state, and as `ready` otherwise."""
+    members = {m.worker for m in status.world.members} if status.world else set()
+    before, after = ("ready", "syncing") if status.has_state_source else ("syncing", "ready")
+    workers = {
+        name: frozen.replace(w, state=after) if name not in members and w.state == before and not w.current else w
+        for name, w in status.workers.items()
+    }
+    return frozen.replace(status, workers=workers)
+
+
+def _apply_restart_mode_event(status: Status, event: NodeReady | WorldChanged, now: float, wall: float) -> Status:
+    """Update the job status with an event that is specific to restart mode, such as a restart of all ranks."""
+    match event:
+        case NodeReady():
+            running = status.world is not None and status.world.status == "running"
+            idle = {(member.worker, member.incarnation): "" for member in event.members}
+            status = _with_processes(status, event.members, now)
+            return _with_state(with_health(status, event), idle, "spare" if running else "ready")
+        case WorldChanged():
+            return _apply_restart_membership_change(status, event, now, wall)
+
+
+def _with_processes(status: Status, members: Iterable[Member], now: float) -> Status:
+    """Add the processes whose `worker.started` events an abridged replay has omitted."""
+    for member in members:
+        known = status.workers.get(member.worker)
+        if known is None or known.incarnation < member.incarnation:
+            started = WorkerStarted(member.worker, member.incarnation, member.node, member.pid)
+            status = _apply_worker_event(status, started, now)
+    return status
+
+
+def _apply_restart_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    lost_nodes = {evidence.about for evidence in world.evidence}
+    lost = {(w.worker, w.incarnation): world.reason for w in status.workers.values() if w.node in lost_nodes}
+    status = _with_state(status, lost, "lost")
+    if world.status == "running":
+        idle = {(w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"}
+        ranks = {(member.worker, member.incarnation): "" for member in world.members}
+        status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
+    names = tuple(member.worker for member in world.members)
+    line = MembershipRecord(
+        world.generation, world.status, names, world.reason, world.added, world.removed, wall, planned=world.planned
+    )
+    return frozen.replace(
+        status,
+        world=world,
+        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
+        changed=now,
+        began=now if world.status == "running" else status.began,
+        restarted_in=status.restarted_in or (world.generation if world.status == "running" else 0),
+    )
+
+
+def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False) -> Status:
+    """Set the displayed state of the running workers in `notes`, which maps each to an explanatory message.
+
+    With `revive`, workers that were considered lost are also updated.
+    """
+    workers = dict(status.workers)
+    for (name, incarnation), note in notes.items():
+        worker = workers.get(name)
+        if worker is None or worker.incarnation != incarnation:
+            continue
+        if worker.state not in GONE or (revive and worker.exit is None):
+            workers[name] = frozen.replace(worker, state=state, note=note)
+    return frozen.replace(status, workers=workers)

@@ -1,0 +1,54 @@
+"""Describes the verdicts on a run's resumes for the status, the alerts and the launcher's final line."""
+
+from __future__ import annotations
+
+from reknit._utils.formatting import format_count
+from reknit.events import ResumeChecked
+
+from .status import Status
+
+_NOT_TESTED = (
+    "resume not tested: a test needs a script in restart mode that runs enough steps in a loop of reknit.State "
+    "(--test-resume-at selects the step)"
+)
+
+
+def describe_check(check: ResumeChecked, *, detail: bool = True) -> str:
+    """Describe one verdict, for example `resume differs after step 40: ...`."""
+    subject = "resume test:" if check.test else "resume"
+    text = f"{subject} {check.verdict} after step {check.step}"
+    if check.verdict == "verified":
+        return f"{text} ({format_count(check.compared_steps, 'compared step')})"
+    return f"{text}: {check.detail}" if detail and check.detail else text
+
+
+def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> list[str]:
+    """Describe the run's first resume that differed and the result of `--test-resume`. Most runs have neither.
+
+    Args:
+        status: The status of the job.
+        ended: Whether the run has ended, so that a test without a verdict will not get one.
+        detail: Whether to include what differs.
+    """
+    checks = dict.fromkeys(check for check in (status.resume_mismatch, *status.resume_tests) if check is not None)
+    lines = [describe_check(check, detail=detail) for check in checks]
+    if status.resume_tests and status.resume_mismatch is None:
+        lines.append(_describe_untested(status.resume_tests))
+        if status.unverified_resume is not None:  # A passed test must not appear to cover this resume.
+            lines.append(describe_check(status.unverified_resume, detail=False))
+    is_requested = status.spec is not None and (status.spec.test_resume or status.spec.test_resume_at > 0)
+    if ended and is_requested and not status.resume_tests:
+        lines.append(_NOT_TESTED)
+    return lines
+
+
+def decisive_test(status: Status) -> ResumeChecked | None:
+    """Return the latest resume test that was not verified, or else the latest test."""
+    return max(status.resume_tests, key=lambda test: (test.verdict != "verified", test.step), default=None)
+
+
+def _describe_untested(tests: tuple[ResumeChecked, ...]) -> str:
+    untested = f"state that first changes after step {max(test.step for test in tests)}"
+    if any(test.tests_later_epoch for test in tests):
+        return f"resume tests cover a later epoch than the first, but not {untested}"
+    return f"resume tests do not cover later epochs, or {untested}"

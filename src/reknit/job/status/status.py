@@ -1,0 +1,314 @@
+"""Immutable data classes for the status of a job, which the monitor and `reknit status` share.
+
+    status = Status(job)
+    for r in await bus.backlog(job=job):
+        status = apply_event(status, r.event, now=0.0, wall=r.time)  # From status.reducer.
+    report(status)  # From status.json_report.
+
+Unless stated otherwise, times are seconds on the receiver's monotonic clock. Wall-clock times are only for display.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+
+from reknit._utils.formatting import format_names
+from reknit.events import (
+    Alert,
+    AlertSilenced,
+    GrowthDeferred,
+    History,
+    JobFinished,
+    JobSubmitted,
+    ListedHost,
+    LossSpike,
+    Mode,
+    NodeHeartbeat,
+    NodeProgress,
+    NodeQuarantined,
+    NodeUnhealthy,
+    ReductionSelected,
+    ResumeChecked,
+    ServerHeartbeat,
+    ShardsPlanned,
+    SizeLimits,
+    Terms,
+    WorkerExited,
+    WorkerFailed,
+    WorkerHeartbeat,
+    WorldChanged,
+)
+from reknit.job.leases.state import Leases
+from reknit.job.run import lifecycle
+from reknit.job.sampling.sample_order import known_schedule
+
+from .numerical_faults import NumericalFaults
+
+GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
+SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
+MAX_MEMBERSHIP_RECORDS = 200
+MAX_LOSS_POINTS = 400  # When the loss curve exceeds this many points, every other point is dropped.
+
+Key = tuple[str, str]  # (alert, subject)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Worker:
+    """The status of a worker process. It is reset when the worker restarts."""
+
+    worker: str
+    incarnation: int
+    node: str = ""
+    pid: int = 0
+    # One of `starting`, `ready` (registered, with nothing left to sync), `syncing` (receiving the training state),
+    # `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited) or `refused`.
+    state: str = "starting"
+    note: str = ""  # A readable explanation of the state.
+    stuck: str = ""  # The kernel's process state while the process is stopped or blocked, otherwise empty.
+    current: bool = False  # Whether the worker has the current training state.
+    heartbeat: WorkerHeartbeat | None = None
+    last_heartbeat: float | None = None  # Monotonic time of the latest heartbeat, or None if none was received.
+    since: float = 0.0  # Monotonic time at which this incarnation was first observed.
+    exit: WorkerExited | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Node:
+    """The status of a node, as reported by its agent."""
+
+    node: str
+    host: str = ""
+    up: bool = True
+    labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    heartbeat: NodeHeartbeat | None = None
+    last_heartbeat: float | None = None
+    left: str = ""  # Why the node left. Empty while it is up.
+    left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
+    lost: bool = False  # Whether the node was declared lost. Such a node can return without joining again.
+    liveness: str | None = None  # The address that accepts connections for as long as the node's agent exists.
+    capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
+    arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
+    seen: float = 0.0  # Unix time of the node's latest event.
+    join_count: int = 0  # Number of times that the node has joined this run.
+    restarts: int = 0  # Number of unexpected worker exits on the node in this run.
+    held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
+    """The node's latest quarantine event for each cause: frequent rejoining or repeated worker failures."""
+    unhealthy: NodeUnhealthy | None = None  # The result of the node's latest health check, if it has failed.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Server:
+    """The status of a reduction server. It is reset when a new process offers itself under the same name."""
+
+    server: str
+    address: str
+    pid: int = 0
+    since: float = 0.0  # Monotonic time at which the server's offer was observed.
+    left: bool = False  # Whether the server has announced that it is draining.
+    heartbeat: ServerHeartbeat | None = None
+    last_heartbeat: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MembershipRecord:
+    """One entry in the membership history of a run."""
+
+    generation: int
+    status: str
+    members: tuple[str, ...]
+    reason: str
+    added: tuple[str, ...]
+    removed: tuple[str, ...]
+    wall: float
+    recovered: float | None = None  # Seconds from detecting the change to the next committed step.
+    planned: bool = False  # Whether the change happened gracefully, at a step boundary.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CheckpointStatus:
+    """The latest committed checkpoint of a run, and any checkpoint that was requested or has failed since."""
+
+    step: int = -1
+    checkpoint: str = ""
+    path: str = ""
+    at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
+    requested: bool = False  # Whether a user has requested a checkpoint since the latest commit or failure.
+    failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
+    failed_id: str = ""  # ID of the latest failed checkpoint.
+    failures: int = 0  # Number of failed checkpoints since the latest commit.
+    restored: int = -1  # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
+    finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
+    # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if there is one.
+    last_good: tuple[int, str] | None = None
+    # Restart mode: the step at which the ranks have started since that checkpoint, and the monotonic time.
+    started: tuple[int, float] | None = None
+
+    def after_commit(
+        self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool
+    ) -> CheckpointStatus:
+        """Return the status after a further checkpoint has been committed."""
+        last_good = (self.step, self.path) if self.finite and self.step >= 0 else self.last_good
+        return CheckpointStatus(step, checkpoint, path, at, finite=finite, last_good=None if finite else last_good)
+
+    @property
+    def non_finite_warning(self) -> str:
+        """A warning that names the last good checkpoint, or an empty string if the latest one has finite weights."""
+        if self.finite:
+            return ""
+        problem = f"the checkpoint of step {self.step} contains NaN or Inf"
+        if self.last_good is None:
+            return f"{problem}; this run has saved no recent checkpoint with finite weights"
+        step, path = self.last_good
+        return f"{problem}; the last good checkpoint is at step {step}: {path}"
+
+
+@dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
+class Status:
+    """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts."""
+
+    job: str
+    run: str = ""
+    spec: JobSubmitted | None = None
+    mode: Mode = "ring"
+    is_abridged: bool = False  # Whether old ledger records were omitted, so that sums over them are unknown.
+    failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
+    restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
+    last_step_in: int | None = None  # Restart mode: the latest generation in which a rank has reported its last step.
+    history: History = dataclasses.field(default_factory=History)
+    resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
+    resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
+    unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.
+    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
+    size_limit_reason: str | None = None  # Why the running attempt is smaller than its nodes would allow.
+    numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
+    terms: Terms | None = None
+    world: WorldChanged | None = None
+    changed: float = 0.0  # Monotonic time of the latest membership change.
+    began: float = 0.0  # Monotonic time at which training last started or resumed after a pause.
+    worlds: tuple[MembershipRecord, ...] = ()
+    workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
+    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
+    servers: Mapping[str, Server] = dataclasses.field(default_factory=dict)
+    reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
+    hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
+    wanted: int = 0
+    deferred_growth: GrowthDeferred | None = None  # Restart mode: the latest reason for which nodes had to wait.
+    plan: ShardsPlanned | None = None
+    leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
+    committed: int = 0  # Number of committed steps, which is also the index of the next step.
+    committed_in: int = 0  # Generation in which the latest step was committed.
+    ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
+    moved: float | None = None  # Monotonic time at which a committed step was last observed, or None.
+    loss: float | None = None
+    # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
+    reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
+    loss_spikes: tuple[LossSpike, ...] = ()  # Restart mode: the spikes for which a checkpoint is retained.
+    losses: tuple[tuple[int, float], ...] = ()
+    # How the numerics differ, for each worker that was admitted despite a difference.
+    inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    not_finite: int = -1  # First step with a non-finite loss, or -1 while the loss is finite.
+    finite_at: int = 0  # Number of committed steps in the latest heartbeat with a finite loss.
+    computed_again: int = 0
+    saving: CheckpointStatus = dataclasses.field(default_factory=CheckpointStatus)
+    # The reason for the removal of each worker that was lost and has not been replaced.
+    lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # The lost workers that are still running, but were evicted because of a network partition.
+    partitioned: frozenset[str] = frozenset()
+    stopping: str = ""
+    finished: JobFinished | None = None
+    # The active alerts. `numbers` counts how often each alert has been raised.
+    alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
+    numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
+    # Unix time at which each active alert was raised.
+    raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    # The latest silence for each (alert or `all`, subject or "") pair, including expired silences.
+    silences: Mapping[Key, AlertSilenced] = dataclasses.field(default_factory=dict)
+
+    @property
+    def members(self) -> tuple[Worker, ...]:
+        """The workers that currently take part in the job, in ring order."""
+        names = self.world.members if self.world else ()
+        return tuple(self.workers[m.worker] for m in names if m.worker in self.workers)
+
+    @property
+    def has_state_source(self) -> bool:
+        """Whether training is running and some worker can send the training state to joining workers."""
+        running = self.world is not None and self.world.status == "running" and self.finished is None
+        return running and self.mode == "ring" and any(w.current and w.state not in GONE for w in self.members)
+
+    @property
+    def slots(self) -> int:
+        """The number of slots (micro-batches) per step, or 0 if it is not known yet."""
+        return self.terms.slots if self.terms else self.spec.slots if self.spec else 0
+
+    @property
+    def steps(self) -> int:
+        """The total number of steps in the run, or 0 if it is unknown or the script decides when to stop."""
+        schedule = known_schedule(self.terms)
+        return schedule.steps if schedule and not schedule.open_ended else 0
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of steps per epoch, or 0 if it is unknown."""
+        schedule = known_schedule(self.terms)
+        return schedule.steps_per_epoch if schedule and not schedule.endless else 0
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether all nodes left or were lost before the run finished. The run resumes when a node rejoins."""
+        nodes_up = [node.up for node in self.nodes.values()]
+        return lifecycle.is_interrupted(self.run, nodes_up, over=self.finished is not None)
+
+    @property
+    def ringless(self) -> bool:
+        """Whether the job only processes leased work items and has never started distributed training."""
+        return self.terms is None and bool(self.leases.current_leases)
+
+    @property
+    def state(self) -> str:
+        """The job's state, or the run's outcome once it has finished.
+
+        The states are `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping` and `finishing`.
+        """
+        if self.finished is not None:
+            return self.finished.outcome
+        if self.interrupted:
+            return "interrupted"
+        if self.world is None and not self.ringless:
+            return "starting"
+        if self.world is not None and self.world.status != "running" and not self.ringless:
+            return "paused" if self.world.status == "paused" else "finishing"
+        if self.stopping:
+            return "stopping"
+        return "degraded" if self.degraded_reason else "running"
+
+    @property
+    def degraded_reason(self) -> str:
+        """The missing workers, delayed restores and alerts that make a running job `degraded`, or an empty string."""
+        missing = sorted(self.lost)
+        problems = [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
+        problems += [
+            f"{worker.worker} is waiting to restore a checkpoint (last error: {worker.heartbeat.store_error})"
+            for worker in self.workers.values()
+            if worker.heartbeat is not None and worker.heartbeat.store_error and worker.state not in GONE
+        ]
+        problems += [
+            alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
+            for alert in sort_by_severity(self.alerts)
+            # The job is running again, so an `insufficient-workers` alert is about to be cleared.
+            if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "insufficient-workers"
+        ]
+        return ", ".join(problems)
+
+
+def sort_by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
+    """Return the alerts sorted by severity, with the most severe first."""
+    weight = {"critical": 0, "warning": 1, "info": 2}
+    return sorted(alerts.values(), key=lambda a: (weight[a.severity], a.alert, a.subject))
+
+
+def finite_or_none(value: float | None) -> float | None:
+    """Return `value` if it is finite, and None otherwise, because JSON cannot represent NaN or infinity."""
+    return value if value is not None and math.isfinite(value) else None

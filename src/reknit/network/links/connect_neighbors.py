@@ -1,0 +1,238 @@
+"""Opens and closes a worker's connections to its two neighbors in the all-reduce ring.
+
+Each worker connects to the next worker in the ring and accepts a connection from the previous one. The connections are
+reopened after every membership change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Sequence
+
+from reknit._utils.errors import ReknitError
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import Member
+from reknit.job.run.ring_repair_without_broker import name_in_ring
+
+from . import peer_authentication
+from .link import Link, LinkBroken
+from .listener import Listener
+from .mutual_tls import MutualTls
+from .peer_authentication import Hello, Refused
+from .shared_memory import Offer
+from .tcp import POLL_INTERVAL, connect
+
+_RETRY_DELAY = 0.02
+CONNECT_TIMEOUT = 1.5
+"""Seconds to wait for a TCP connection. The kernel accepts it even if the peer is busy, and retransmits after 1 s."""
+HELLO_TIMEOUT = 10.0
+"""Seconds to wait for the handshake. It takes longer than connecting, because the peer's process may be busy."""
+
+
+class MembershipChangedError(ReknitError):
+    """Raised when the set of workers changes while an operation is waiting for a peer."""
+
+
+class Neighbors:
+    """A worker's connections to the previous and the next worker in the ring. Both are None for a single worker.
+
+    Args:
+        context: This worker's configuration.
+        listener: This worker's listener, or None if the job cannot have other workers.
+        wait: Blocks for at most the given seconds, until a connection arrives or the membership changes.
+        moved: Returns whether the membership has changed.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        *,
+        listener: Listener | None,
+        wait: Callable[[float], None],
+        moved: Callable[[], bool],
+    ) -> None:
+        self.previous: Link | None = None
+        self.following: Link | None = None
+        self._context = context
+        self._listener = listener
+        self._wait = wait
+        self._moved = moved
+
+    def link(self, members: Sequence[Member], incarnation: int, generation: int, without: tuple[str, ...] = ()) -> None:
+        """Close the current links, connect to the next worker, and accept the connection from the previous one.
+
+        `without` names the failed workers of this generation, which `members` does not include.
+        """
+        self.close()
+        if len(members) == 1:
+            return
+        assert self._listener is not None
+        context = self._context
+        place = [m.worker for m in members].index(context.worker)
+        previous, following = members[place - 1], members[(place + 1) % len(members)]
+        self._listener.forget_before(generation)
+        me = name_in_ring(context.worker, without)
+        greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
+        self.following = connect_next(
+            following.address,
+            greeting,
+            context.secret,
+            self._send_failed,
+            self._moved,
+            share_memory=context.shared_memory,
+            tls=MutualTls.of(context),
+        )
+        self.previous = accept_previous(
+            self._listener,
+            generation,
+            name_in_ring(previous.worker, without),
+            on_error=self._send_failed,
+            wait=self._wait,
+            moved=self._moved,
+        )
+        if self._moved():
+            raise MembershipChangedError("the membership changed while connecting the ring")
+
+    def drain(self) -> None:
+        """Wait until all frames for the next worker are sent, the link is aborted, or the membership changes."""
+        following = self.following
+        while following is not None and not following.drain(POLL_INTERVAL):
+            if following.aborted or self._moved():
+                return
+
+    def bye(self, step: int) -> None:
+        """Notify the next worker that this worker has finished the run."""
+        if self.following is not None:
+            self.following.bye(step)
+
+    def abort(self, before: int | None = None) -> None:
+        """Abort the ring connections of membership generations before `before`, or all if it is None. Thread-safe."""
+        for link in (self.previous, self.following):
+            if link is not None and (before is None or link.generation < before):
+                link.abort()
+
+    def close(self) -> None:
+        """Close the connections to the previous and the next worker in the ring."""
+        for link in (self.previous, self.following):
+            if link is not None:
+                link.close()
+        self.previous = self.following = None
+
+    def _send_failed(self) -> None:
+        # The ring thread may be blocked on the other link. Wake it without notifying that link's healthy peer.
+        previous = self.previous
+        if previous is not None:
+            previous.interrupt()
+
+
+def connect_next(
+    address: str,
+    greeting: Hello,
+    secret: str,
+    on_error: Callable[[], None],
+    moved: Callable[[], bool],
+    *,
+    share_memory: bool = True,  # Whether to offer shared memory to a worker on this host.
+    tls: MutualTls | None = None,
+) -> Link:
+    """Connect to the next worker and authenticate.
+
+    A refused connection is reported immediately, and an unresponsive peer after a timeout. The membership service
+    decides whether the peer has failed or is only unreachable.
+
+    Raises:
+        LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the other.
+        MembershipChangedError: The membership changed.
+    """
+
+    def raise_if_cancelled() -> None:
+        if moved():
+            raise MembershipChangedError("the membership changed while connecting")
+
+    deadline = None
+    while not moved():
+        try:
+            sock = connect(address, CONNECT_TIMEOUT, raise_if_cancelled)
+        except OSError as error:
+            raise LinkBroken("next", str(error), unmade=True) from error
+        # Retries share one deadline, so a peer that repeatedly accepts and closes also times out.
+        deadline = deadline or time.monotonic() + HELLO_TIMEOUT
+        offer = Offer()
+        taken = False
+        try:
+            if tls is not None:
+                sock = tls.connect(sock, _HandshakeSocket(sock, moved, deadline))
+            taken = peer_authentication.initiate(
+                _HandshakeSocket(sock, moved, deadline), greeting, secret, offer if share_memory else _no_offer
+            )
+        except Refused as error:
+            sock.close()
+            if moved():
+                break
+            raise LinkBroken("next", str(error), unmade=True) from error
+        except OSError as error:
+            # The peer is overloaded or has just died. If it has died, the next attempt is refused.
+            sock.close()
+            if time.monotonic() > deadline:
+                raise LinkBroken("next", f"the handshake timed out after {HELLO_TIMEOUT:g} s", unmade=True) from error
+            time.sleep(_RETRY_DELAY)
+            continue
+        except MembershipChangedError:
+            sock.close()
+            raise
+        finally:
+            outgoing = offer.settle(taken=taken)
+        return Link(sock, "next", greeting.generation, on_error, outgoing=outgoing)
+    raise MembershipChangedError("the membership changed while connecting")
+
+
+def _no_offer(_name: str) -> bytes:
+    return b""
+
+
+class _HandshakeSocket:
+    """Wraps a socket during the handshake, so that receiving stops at a deadline or when the membership changes.
+
+    A short delay must not cause a reconnect. The peer may already have accepted this connection, and a second
+    connection would break the link that it has just established.
+    """
+
+    def __init__(self, sock: socket.socket, moved: Callable[[], bool], deadline: float) -> None:
+        self._sock = sock
+        self._moved = moved
+        self._deadline = deadline
+
+    def sendall(self, data: bytes) -> None:
+        # This does not block in practice, because a handshake message is much smaller than the socket buffer.
+        self._sock.setblocking(True)
+        self._sock.sendall(data)
+
+    def recv(self, count: int) -> bytes:
+        self._sock.settimeout(POLL_INTERVAL)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                return self._sock.recv(count)
+            if self._moved():
+                raise MembershipChangedError("the membership changed during the handshake")
+            if time.monotonic() > self._deadline:
+                raise TimeoutError("the peer did not respond")
+
+
+def accept_previous(
+    listener: Listener,
+    generation: int,
+    worker: str,
+    *,
+    on_error: Callable[[], None],
+    wait: Callable[[float], None],  # Blocks until a connection arrives, the membership changes, or a timeout.
+    moved: Callable[[], bool],
+) -> Link:
+    """Wait for the previous worker's authenticated connection."""
+    while not moved():
+        arrived = listener.take("ring", generation, worker)
+        if arrived is not None:
+            return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
+        wait(POLL_INTERVAL)  # The timeout covers a connection that arrives between the check and the wait.
+    raise MembershipChangedError("the membership changed while waiting for the previous worker")

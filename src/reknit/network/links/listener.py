@@ -1,0 +1,197 @@
+"""The listening socket of a worker, an agent or a server, which authenticates incoming connections and queues them.
+
+A connection for a future membership generation stays queued, because its client may have received the membership change
+first. Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious
+client does not delay other clients.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+from reknit._utils import log
+from reknit.config.address import join
+from reknit.config.address_family import family_of
+
+from . import peer_authentication
+from .mutual_tls import MutualTls
+from .peer_authentication import Hello, Refused
+from .shared_memory import HandoffSocket, Incoming
+from .tcp import choose_congestion_control
+
+HELLO_SECONDS = 5.0
+_MAX_PENDING = 64
+_LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
+_MAX_LOGGED = 16  # The most distinct rejections that are logged in that interval.
+
+_log = log.get("links")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Accepted:
+    """An authenticated connection, with the client's shared-memory segment if the client is on this host."""
+
+    sock: socket.socket
+    segment: Incoming | None
+
+    def close(self) -> None:
+        """Close the socket and the segment."""
+        self.sock.close()
+        if self.segment is not None:
+            self.segment.close()
+
+
+class Listener:
+    """Accepts and authenticates all incoming connections of one worker, agent or reduction server."""
+
+    def __init__(
+        self,
+        job: str,
+        worker: str,
+        secret: str,
+        host: str,  # The address to bind. The kernel chooses the port.
+        on_arrival: Callable[[], None],  # Called on the handshake's thread after each successful handshake.
+        *,
+        share_memory: bool = True,  # Whether to accept shared memory from ring neighbors on this host.
+        tls: MutualTls | None = None,
+        log_all: bool = False,  # Whether to log every failed handshake, and not only rejected TLS credentials.
+    ) -> None:
+        self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._sock.bind((host, 0))
+        self._sock.listen(128)
+        self.address = join(host, self._sock.getsockname()[1])
+        self.refusals: list[str] = []
+        self._identity = (job, worker, secret)
+        self._on_arrival = on_arrival
+        self._oldest = 0
+        self._handoff = HandoffSocket() if share_memory else None
+        self._waiting: dict[tuple[str, int, str], Accepted] = {}
+        self._calls: list[tuple[Hello, socket.socket]] = []
+        self._lock = threading.Lock()
+        self._closed = False
+        self._tls = tls
+        self._log_all = log_all
+        self._pending: dict[socket.socket, str] = {}  # The client's host for each handshake in progress, oldest first.
+        self._logged: dict[tuple[str, str], float] = {}
+        self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
+        self._thread.start()
+
+    def _accept(self) -> None:
+        while not self._closed:
+            try:
+                sock, (host, *_) = self._sock.accept()
+            except OSError:
+                continue
+            with self._lock:
+                self._pending[sock] = host
+                if len(self._pending) > _MAX_PENDING:
+                    self._drop_one()
+            threading.Thread(target=self._handshake, args=(sock, host), name="ring-hello", daemon=True).start()
+
+    def _drop_one(self) -> None:
+        """Abort the oldest handshake of the host with the most pending handshakes, so that no host can block others."""
+        ((busiest_host, _),) = collections.Counter(self._pending.values()).most_common(1)
+        oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
+        del self._pending[oldest]
+        with contextlib.suppress(OSError):
+            oldest.shutdown(socket.SHUT_RDWR)
+
+    def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
+        """Perform the TLS handshake if the cluster is secured."""
+        try:
+            return sock if self._tls is None else self._tls.accept(sock)
+        except Refused as error:
+            self._log_rejection(host, error)
+            raise
+
+    def _log_rejection(self, host: str, error: Exception) -> None:
+        """Log a rejected connection, at a limited rate."""
+        now, rejection = time.monotonic(), (host, str(error))
+        with self._lock:
+            self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
+            if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
+                return
+            self._logged[rejection] = now
+        _log.warning("connection refused", host=host, reason=str(error))
+
+    def _handshake(self, accepted: socket.socket, host: str) -> None:
+        sock = accepted
+        job, worker, secret = self._identity
+        try:
+            choose_congestion_control(sock)
+            sock.settimeout(HELLO_SECONDS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock = self._authenticate(sock, host)
+            claim, segment = peer_authentication.accept(sock, job, worker, secret, self._oldest, handoff=self._handoff)
+        except (Refused, OSError) as error:
+            self.refusals = [*self.refusals[-31:], str(error)]
+            if self._log_all:
+                self._log_rejection(host, error)
+            with self._lock:  # `_drop_one` must not shut down a descriptor that was closed and reused.
+                sock.close()
+            return
+        finally:
+            with self._lock:
+                self._pending.pop(accepted, None)
+        arrived = Accepted(sock, segment)
+        with self._lock:
+            if self._closed or claim.generation < self._oldest:
+                arrived.close()
+                return
+            old = None
+            if claim.purpose == "ring":
+                old = self._waiting.pop((claim.purpose, claim.generation, claim.worker), None)
+                self._waiting[claim.purpose, claim.generation, claim.worker] = arrived
+            else:
+                self._calls.append((claim, sock))
+        if old is not None:
+            old.close()
+        self._on_arrival()
+
+    def take(self, purpose: str, generation: int, worker: str) -> Accepted | None:
+        """Return the accepted ring connection from the given worker, or None if it has not connected yet."""
+        with self._lock:
+            return self._waiting.pop((purpose, generation, worker), None)
+
+    def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
+        """Return the oldest accepted connection for a purpose such as state transfer, or None if there is none."""
+        with self._lock:
+            for call in self._calls:
+                if call[0].purpose == purpose:
+                    self._calls.remove(call)
+                    return call
+        return None
+
+    def forget_before(self, generation: int) -> None:
+        """Close waiting connections from membership generations before `generation`, and reject future ones."""
+        with self._lock:
+            self._oldest = max(self._oldest, generation)
+            for key in [k for k in self._waiting if k[1] < self._oldest]:
+                self._waiting.pop(key).close()
+            for call in [c for c in self._calls if c[0].generation < self._oldest]:
+                self._calls.remove(call)
+                call[1].close()
+
+    def close(self) -> None:
+        """Stop listening, and close all accepted connections that are still waiting to be used."""
+        self._closed = True
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+        self._sock.close()
+        self._thread.join()
+        with self._lock:
+            for arrived in self._waiting.values():
+                arrived.close()
+            for _, sock in self._calls:
+                sock.close()
+            self._waiting.clear()
+            self._calls.clear()
+        if self._handoff is not None:
+            self._handoff.close()

@@ -1,0 +1,183 @@
+"""The hello handshake, in which both ends of a connection prove that they know the job's secret.
+
+The proofs are bound to the job, the generation, both workers and the purpose of the connection:
+
+    client -> {hello: [job, purpose, generation, worker, incarnation, to], nonce}
+    server -> {nonce, proof = HMAC(secret, "server" | hello | nonce), handoff}      or {refused: reason}
+    client -> {proof = HMAC(secret, "client" | hello | nonce), token}
+    server -> {ok: true, shared_memory}                                             or {refused: reason}
+
+`handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a shared-memory segment to
+that socket, along with `token`. `shared_memory` confirms that the server has mapped the segment, so that either both
+ends use it or neither does.
+
+Each message is a u32 length (at most 4 KiB) followed by msgpack. In a secured cluster, this handshake follows the TLS
+handshake and is encrypted.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import hmac
+import secrets
+import struct
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ReknitError, WireError
+
+if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
+    from .shared_memory import HandoffSocket, Incoming
+
+_LENGTH = struct.Struct("<I")
+_MAX_MESSAGE = 4096
+_TEXT_FIELDS = ("refused", "handoff", "authority")
+
+
+class Connection(Protocol):
+    """The socket methods that a handshake uses."""
+
+    def sendall(self, data: bytes, /) -> None:
+        """Send all bytes."""
+
+    def recv(self, count: int, /) -> bytes:
+        """Receive at most `count` bytes. The result is empty at the end of the stream."""
+
+
+class Refused(ReknitError):
+    """One end rejected the connection during a handshake. The message gives the reason."""
+
+    def __init__(self, reason: str) -> None:
+        # An unauthenticated peer controls part of this text, which is written to logs and terminals.
+        super().__init__("".join(c if c.isprintable() else "?" for c in reason[:300]))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Hello:
+    """The identity that a client claims, and the purpose of its connection."""
+
+    job: str
+    purpose: str  # For example "ring", "state" or "feed".
+    generation: int
+    worker: str  # The client's name.
+    incarnation: int  # The client's incarnation.
+    to: str  # The server's name.
+
+    def bytes(self) -> bytes:
+        """Serialize the client's greeting to the bytes that both sides authenticate with an HMAC."""
+        return msgpack_codec.pack(list(dataclasses.astuple(self)))
+
+
+def initiate(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b"") -> bool:
+    """Authenticate to a peer with the job's secret, and return whether the peer agreed to use shared memory.
+
+    The caller sets the timeout. `offer` sends a shared-memory segment to the named Unix socket and returns the token
+    that identifies it, which is empty if that socket is unreachable.
+
+    Raises:
+        Refused: The server rejected the client, or does not know the secret.
+    """
+    client_nonce = secrets.token_bytes(16)
+    send_message(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": client_nonce})
+    reply = receive_message(sock)
+    if "refused" in reply:
+        raise Refused(str(reply["refused"]))
+    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"server", hello, client_nonce)):
+        raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
+    token = offer(str(reply.get("handoff", "")))
+    send_message(sock, {"proof": _proof(secret, b"client", hello, _bytes(reply.get("nonce"))), "token": token})
+    last = receive_message(sock)
+    if not last.get("ok"):
+        raise Refused(str(last.get("refused", "refused without a reason")))
+    return bool(token) and last.get("shared_memory") is True
+
+
+def accept(
+    sock: Connection,
+    job: str,
+    worker: str,
+    secret: str,
+    oldest_generation: int,
+    *,
+    handoff: HandoffSocket | None = None,
+) -> tuple[Hello, Incoming | None]:
+    """Perform the server's handshake, and return the client's identity and its shared-memory segment, if any.
+
+    The caller sets the timeout.
+
+    Raises:
+        Refused: The job, worker or secret is wrong, the generation is stale, or the client uses a different protocol.
+    """
+    first = receive_message(sock)
+    try:
+        hello = Hello(*msgpack_codec.typed(first["hello"], tuple[str, str, int, str, int, str]))
+        client_nonce = _bytes(first["nonce"])
+    except (KeyError, WireError) as error:
+        raise Refused(f"invalid hello: {error}") from error
+    reason = ""
+    if hello.job != job:
+        reason = f"this worker belongs to job {job!r}, not {hello.job!r}"
+    elif hello.to != worker:
+        reason = f"the connection was meant for {hello.to!r}, but reached {worker!r}"
+    elif hello.generation < oldest_generation:
+        reason = f"generation {hello.generation} is stale; the current generation is {oldest_generation}"
+    if reason:
+        send_message(sock, {"refused": reason})
+        raise Refused(reason)
+    server_nonce = secrets.token_bytes(16)
+    name = handoff.name if handoff is not None and hello.purpose == "ring" else ""
+    proof = _proof(secret, b"server", hello, client_nonce)
+    send_message(sock, {"nonce": server_nonce, "proof": proof, "handoff": name})
+    reply = receive_message(sock)
+    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"client", hello, server_nonce)):
+        reason = f"{hello.worker!r} does not know the secret of job {job!r}"
+        send_message(sock, {"refused": reason})
+        raise Refused(reason)
+    segment = handoff.take(_bytes(reply.get("token"))) if handoff is not None and name else None
+    try:
+        send_message(sock, {"ok": True, "shared_memory": segment is not None})
+    except OSError:
+        if segment is not None:
+            segment.close()
+        raise
+    return hello, segment
+
+
+def _proof(secret: str, side: bytes, hello: Hello, nonce: bytes) -> bytes:
+    return hmac.new(secret.encode(), side + b"|" + hello.bytes() + b"|" + nonce, hashlib.sha256).digest()
+
+
+def _bytes(value: object) -> bytes:
+    return value if isinstance(value, bytes) else b""
+
+
+def send_message(sock: Connection, message: dict[str, Any]) -> None:
+    """Send one length-prefixed message."""
+    data = msgpack_codec.pack(message)
+    sock.sendall(_LENGTH.pack(len(data)) + data)
+
+
+def receive_message(sock: Connection) -> dict[str, Any]:
+    """Receive one handshake message. Raises `Refused` if it is malformed."""
+    (length,) = _LENGTH.unpack(_receive_exactly(sock, _LENGTH.size))
+    if length > _MAX_MESSAGE:
+        raise Refused("received a message that is not a reknit handshake")
+    try:
+        message = msgpack_codec.unpack(_receive_exactly(sock, length))
+    except WireError as error:
+        raise Refused(str(error)) from error
+    if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS):
+        raise Refused("received a message that is not a reknit handshake")
+    return message
+
+
+def _receive_exactly(sock: Connection, count: int) -> bytes:
+    data = bytearray()
+    while len(data) < count:
+        part = sock.recv(count - len(data))
+        if not part:
+            raise ConnectionResetError("the connection was closed during the handshake")
+        data += part
+    return bytes(data)

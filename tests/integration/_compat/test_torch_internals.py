@@ -1,0 +1,167 @@
+"""The private APIs of torch that reknit uses exist in the installed version, and do what reknit expects."""
+
+from __future__ import annotations
+
+import datetime
+import importlib.util
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp._common_utils import FSDP_PREFIX
+from torch.utils.data import DataLoader, get_worker_info
+
+import reknit
+from reknit._compat import torch_features, torch_internals
+from reknit._utils.errors import UsageError
+from reknit.checkpoint.formats.read_weights import read_weights
+from reknit.checkpoint.formats.weight_files import weight_files
+from support.launchers import Sandbox
+
+
+def doctor_findings(sandbox: Sandbox) -> list[dict[str, str]]:
+    return [finding for finding in sandbox.json("doctor", code=None) if finding["what"] == "torch features"]
+
+
+@pytest.mark.slow
+def test_doctor_finds_all_features_available(sandbox: Sandbox) -> None:
+    findings = doctor_findings(sandbox)
+    assert [finding["state"] for finding in findings] == ["ok"], findings
+
+
+@pytest.mark.slow
+def test_doctor_reports_only_the_feature_that_is_unavailable(sandbox: Sandbox) -> None:
+    sandbox.env["TORCH_FR_BUFFER_SIZE"] = "0"
+    (finding,) = doctor_findings(sandbox)
+    assert finding["state"] == "warn"
+    assert finding["found"].startswith(torch_features.HANG_DETECTION.name)
+    assert "TORCH_FR_BUFFER_SIZE=0" in finding["found"]
+
+
+def test_ring_mode_probe_draws_no_random_numbers_and_ignores_the_grad_mode() -> None:
+    before = torch.get_rng_state()
+    with torch.inference_mode():
+        torch_features.RING_MODE.require()
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_join_names_a_missing_api(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch, "_foreach_copy_")
+    with pytest.raises(UsageError, match=r"ring mode is unavailable .*_foreach_copy_"):
+        reknit.join()
+
+
+def test_rng_tracker_of_dtensor_can_be_created() -> None:
+    torch_features.RNG_TRACKER.require()
+
+
+def test_dynamo_module_exists() -> None:
+    assert importlib.util.find_spec(torch_internals.DYNAMO_MODULE) is not None
+
+
+@pytest.mark.parametrize("reduce_dtype", [None, torch.float64])
+def test_unreduced_gradients_are_found_until_fsdp_reduces_them(reduce_dtype: torch.dtype | None) -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Sequential(nn.Linear(2, 2))
+        policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=reduce_dtype)
+        for module in (model[0], model):
+            fsdp.fully_shard(module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy)
+        assert not torch_internals.has_unreduced_gradients(model)
+        for sync in (False, True):
+            model.set_requires_gradient_sync(sync)
+            model(torch.ones(1, 2)).sum().backward()
+            assert torch_internals.has_unreduced_gradients(model) == (not sync)
+    finally:
+        dist.destroy_process_group()
+
+
+def test_tensor_functions() -> None:
+    tensor = torch.ones(2)
+    version = torch_internals.tensor_version(tensor)
+    tensor.zero_()
+    assert not torch_internals.has_custom_storage(torch.nn.Parameter(tensor))
+    assert torch_internals.tensor_version(tensor) > version
+    torch_internals.copy_all([tensor], [torch.full((2,), 3.0)])
+    assert tensor.tolist() == [3, 3]
+    with torch.inference_mode():
+        assert torch_internals.tensor_version(torch.ones(1)) == 0
+    loss = nn.functional.mse_loss(tensor.requires_grad_(), torch.ones(2), reduction="sum")
+    assert torch_internals.loss_reduction(loss.grad_fn) == 2
+    assert torch_internals.tree_map(str, {"a": [1]}) == {"a": ["1"]}
+
+
+def test_module_functions() -> None:
+    layer = nn.Linear(1, 1, bias=False)
+    layer.register_buffer("cache", None, persistent=False)
+    assert list(torch_internals.own_parameters(layer)) == ["weight", "bias"]
+    assert torch_internals.own_buffers(layer) == {"cache": None}
+    assert torch_internals.own_modules(nn.Sequential(layer)) == {"0": layer}
+    assert not torch_internals.is_persistent(layer, "cache")
+    assert torch_internals.state_dict_metadata(layer.state_dict()) == {"": {"version": 1}}
+    assert torch_internals.is_norm_layer(nn.BatchNorm1d(1))
+    compiled = torch.compile(layer, backend="eager")
+    assert isinstance(compiled, nn.Module)
+    assert torch_internals.uncompiled(compiled) is layer
+
+
+def test_data_loading_functions() -> None:
+    with torch_internals.worker_info(info := object()):
+        assert get_worker_info() is info
+    assert get_worker_info() is None
+    try:
+        int("not a number")
+    except ValueError:
+        wrapped = torch_internals.exception_wrapper()(where="in a test")
+    with pytest.raises(ValueError, match="in a test"):
+        wrapped.reraise()
+    loader = DataLoader(torch.utils.data.TensorDataset(torch.ones(2)), num_workers=1, persistent_workers=True)
+    iterator = iter(loader)
+    torch_internals.stop_loader_processes(loader, iterator)
+    assert iterator._shutdown  # type: ignore[attr-defined]
+
+
+def test_process_group_functions() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert torch_internals.default_group_timeout() is not None
+        assert torch_internals.pending_collectives() == []
+        (group,) = torch_internals.process_group_settings()
+        assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
+        assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}
+    finally:
+        dist.destroy_process_group()
+
+
+def test_backend_functions() -> None:
+    """Only NCCL implements coalescing, so without a GPU this can only check that the methods exist."""
+    backend = torch._C._distributed_c10d.Backend
+    assert all(hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv"))
+    assert hasattr(dist.Work, "block_current_stream")
+    options = dist.ProcessGroupGloo._Options()
+    torch_internals.set_backend_timeout(options, datetime.timedelta(seconds=7))
+    assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1, _with_loopback(options)).options._timeout.seconds == 7
+
+
+def _with_loopback(options: object) -> object:
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+    return options
+
+
+def test_wrapper_prefixes_are_those_of_torch() -> None:
+    wrapped = (torch.compile(nn.Linear(1, 1), backend="eager"), checkpoint_wrapper(nn.Linear(1, 1)))
+    prefixes = {next(nn.Sequential(module).named_parameters())[0][2:].removesuffix("weight") for module in wrapped}
+    assert prefixes | {FSDP_PREFIX} == set(torch_internals.WRAPPER_PREFIXES)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_dcp_metadata_globals_exist_and_suffice(tmp_path: Path) -> None:
+    for module, names in torch_internals.DCP_METADATA_GLOBALS.items():
+        assert set(names) <= set(dir(importlib.import_module(module)))
+    dcp.save({"weight": torch.ones(2), "step": 1}, checkpoint_id=tmp_path, no_dist=True)
+    assert read_weights(weight_files(str(tmp_path)))[""]["weight"].tolist() == [1, 1]

@@ -1,0 +1,167 @@
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from reknit.deploy.process_supervisor import Backoff, BrokerFailureCounter, Notice, ProcessSupervisor, Program
+from support.agents import alive, until
+
+FAST = Backoff(initial=0.01, maximum=0.05, healthy=1.0, max_failures=3)
+
+
+def python(name: str, source: str, **more: object) -> Program:
+    return Program(name, (sys.executable, "-c", source), **more)  # type: ignore[arg-type]
+
+
+async def wait_until(condition: object, what: str) -> None:
+    await asyncio.to_thread(until, condition, what)  # type: ignore[arg-type]
+
+
+async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
+    notices: list[Notice] = []
+    others = psutil.Process().children()  # Earlier tests may have started a shared broker.
+    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    await supervisor.start(python("p", "import time; time.sleep(1000)"))
+    first = supervisor.pid("p")
+    assert first is not None
+    os.kill(first, signal.SIGKILL)
+    await wait_until(lambda: supervisor.pid("p") not in {None, first}, "the process to be restarted")
+    assert [mark.what for mark in supervisor.marks] == ["p"]
+    await supervisor.stop(5.0)
+    assert [n.what for n in notices] == ["started", "died", "started", "ended"]
+    assert "SIGKILL" in str(notices[1])
+    assert set(psutil.Process().children()) <= set(others)
+
+
+async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -> None:
+    notices: list[Notice] = []
+    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    await supervisor.start(python("p", "raise SystemExit('no such thing')", log=tmp_path / "log"))
+    assert await supervisor.wait("p") == 1
+    assert [n.what for n in notices].count("died") == 2
+    assert notices[-1].what == "given up"
+    assert "no such thing" in str(notices[-1])
+    assert not supervisor.is_supervised("p")
+    await supervisor.stop(1.0)
+
+
+def test_backoff_grows_until_failure_limit() -> None:
+    backoff = Backoff(initial=0.1, maximum=0.5, max_failures=6)
+    assert [backoff.pause(n) for n in range(1, 7)] == pytest.approx([0.1, 0.2, 0.4, 0.5, 0.5, None], nan_ok=True)
+
+
+def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
+    unreached = BrokerFailureCounter(maximum=3)
+    assert [unreached.ended(code) for code in (75, 75, 1, 75, 75, 75)] == [False] * 5 + [True]
+
+
+async def test_expected_exit_is_not_restarted() -> None:
+    notices: list[Notice] = []
+    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+
+    async def final(code: int) -> bool:
+        return code == 3
+
+    await supervisor.start(python("p", "raise SystemExit(3)"), final)
+    assert await supervisor.wait("p") == 3
+    assert [n.what for n in notices] == ["started", "ended"]
+
+
+async def test_output_is_captured_including_long_and_unterminated_lines() -> None:
+    output: list[tuple[bool, str]] = []
+    supervisor = ProcessSupervisor(
+        lambda _: None, lambda _name, error, lines: output.extend((error, line) for line in lines)
+    )
+
+    async def final(_code: int) -> bool:
+        return True
+
+    source = "import sys; print('a'); print('b' * 300_000); print('err', file=sys.stderr); print('end', end='')"
+    await supervisor.start(python("p", source), final)
+    await supervisor.wait("p")
+    out = [line for error, line in output if not error]
+    assert out[0] == "a"
+    assert "".join(out[1:-1]) == "b" * 300_000
+    assert out[-1].endswith("end")
+    assert (True, "err") in output
+
+
+async def test_stop_escalates_to_sigkill() -> None:
+    supervisor = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: ready.extend(lines))
+    ready: list[str] = []
+    ignores_sigterm = "import signal, time; signal.signal(15, signal.SIG_IGN); print('r', flush=True); time.sleep(1000)"
+    await supervisor.start(python("stubborn", ignores_sigterm))
+    await supervisor.start(python("frozen", "import time; print('r', flush=True); time.sleep(1000)"))
+    await wait_until(lambda: len(ready) == 2, "both processes to start")
+    supervisor.signal("frozen", signal.SIGSTOP)
+    pids = [mark.pid for mark in supervisor.marks]
+    await supervisor.stop(0.2)
+    assert not any(alive(pid) for pid in pids)
+
+
+async def test_kill_terminates_process_group() -> None:
+    output: list[str] = []
+    supervisor = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: output.extend(lines))
+    source = "import subprocess, time; print(subprocess.Popen(['sleep', '1000']).pid, flush=True); time.sleep(1000)"
+    await supervisor.start(python("p", source))
+    await wait_until(lambda: output, "grandchild")
+    supervisor.kill()
+    await asyncio.wait_for(supervisor.wait("p"), 5.0)
+    await wait_until(lambda: not alive(int(output[0])), "the grandchild to exit")
+
+
+PARENT = """
+import asyncio, sys
+from reknit.deploy.process_supervisor import ProcessSupervisor, Program
+async def main():
+    supervisor = ProcessSupervisor(lambda n: print(n.pid, flush=True))
+    await supervisor.start(Program("p", (sys.executable, "-c", "import time; time.sleep(1000)")))
+    await asyncio.sleep(1000)
+asyncio.run(main())
+"""
+
+
+def test_children_die_with_their_parent() -> None:
+    parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE, text=True)
+    assert parent.stdout is not None
+    child = int(parent.stdout.readline())
+    until(lambda: "sleep(1000)" in " ".join(psutil.Process(child).cmdline()[-1:]), "the child is the program")
+    parent.kill()
+    parent.communicate()
+    until(lambda: not alive(child), "the child is gone")
+
+
+SWEEPER = """
+import subprocess, sys, time
+from reknit.launcher import process_supervisor
+from reknit._utils import prctl
+prctl.adopt_orphans()
+# Start a child that leaves an orphan in its own session, which has children of its own.
+command = ["setsid", "sh", "-c", "sleep 99 & sleep 99"]
+source = f"import subprocess; subprocess.Popen({command}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)"
+subprocess.run([sys.executable, "-c", source], check=True)
+import psutil
+deadline = time.monotonic() + 30
+while len(psutil.Process().children(recursive=True)) < 3 and time.monotonic() < deadline:
+    time.sleep(0.01)
+before = [p.pid for p in psutil.Process().children(recursive=True)]
+left = process_supervisor.sweep(20.0)
+print(left, len(before), [p.pid for p in psutil.Process().children(recursive=True)], flush=True)
+"""
+
+
+def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
+    done = subprocess.run([sys.executable, "-c", SWEEPER], capture_output=True, text=True, timeout=90, check=True)
+    assert done.stdout.split("\n")[0] == "[] 3 []", done.stdout
+
+
+def test_sweep_without_children_does_nothing() -> None:
+    code = "from reknit.deploy.process_supervisor import sweep; assert sweep(0.1) == []"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,0 +1,143 @@
+"""Tests for the checkpoint service, which applies the retention policy and removes interrupted saves."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
+from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, saver_claim_name
+from reknit.checkpoint.run_record import RunRecords
+from reknit.config.child_process_env import Endpoint
+from reknit.events import (
+    CheckpointDeleted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    Event,
+    JobSubmitted,
+    MilestoneReached,
+)
+from reknit.services.checkpoint import cleanup
+from reknit.services.checkpoint.decide import Catalog, CheckpointState, decide
+from support.buses import joined, until
+from support.checkpoints import JOB, RUN, Saver, catalog_after, save, write_files
+from support.services.service_process import ServiceProcess
+
+
+def steps_in(root: Path) -> list[int]:
+    return sorted(int(path.name.split("-")[1]) for path in (root / JOB).glob("step-*"))
+
+
+@pytest.mark.parametrize("instances", [1, 2])
+async def test_service_cleans_up_at_its_start_and_after_each_commit(
+    endpoint: Endpoint, tmp_path: Path, instances: int
+) -> None:
+    root = tmp_path / "checkpoints"
+    saver = Saver("a", root)
+    log = []
+
+    async def commit(step: int) -> None:
+        saver.reach(saver.save(step))
+        await bus.publish(JOB, saver.events[-1])
+
+    async with joined(endpoint) as bus:
+        await bus.follow(lambda received: log.append(received.event), job=JOB)
+        await bus.publish(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir=str(root), checkpoint_keep=1))
+        for step in (10, 20, 30):
+            await commit(step)
+        (Path(saver.events[0].path) / PIN).touch()
+        write_files(root, 35, f"{RUN}-g1n35")
+        with contextlib.ExitStack() as services:
+            for _ in range(instances):
+                services.enter_context(ServiceProcess("checkpoint", endpoint))
+            await until(lambda: steps_in(root) == [10, 30, 35], "the cleanup at the start")
+            await commit(40)
+            await until(lambda: steps_in(root) == [10, 40], "the cleanup after the commit")
+            await until(lambda: sum(isinstance(event, CheckpointDeleted) for event in log) == 2, "the events")
+            await until(lambda: not list(root.glob("*/*/.reports")), "the removal of the reports")
+
+
+@pytest.mark.parametrize(
+    ("catalog", "is_abandoned"),
+    [
+        (Catalog(), False),
+        (catalog_after("r-g2n30", 30), True),
+        (catalog_after("r-g2n20", 20), False),
+        (catalog_after("r-g2n19", 20), False),  # A loop has ended directly after a periodic checkpoint.
+        (catalog_after("r-g2n20end0a", 20), True),
+        (catalog_after("r-g1n30", 30), False),  # The run has fallen back to an earlier step.
+        (Catalog(failed=CheckpointFailed(checkpoint="r-g2n20", reason="")), False),  # It may be retried.
+        (Catalog(failed=CheckpointFailed(checkpoint="r-g3n5", reason="")), True),
+    ],
+)
+def test_save_is_abandoned_only_after_a_later_one_has_ended(catalog: Catalog, is_abandoned: bool) -> None:
+    assert catalog.is_abandoned("r-g2n20", 20) == is_abandoned
+
+
+# https://github.com/bghira/SimpleTuner/pull/2989: an unrelated directory was treated as the latest checkpoint.
+def test_cleanup_covers_resumed_runs_but_no_foreign_files(tmp_path: Path) -> None:
+    note = save(tmp_path, 10, run="old") / "note.txt"
+    note.touch()
+    write_files(tmp_path, 15, "old-15")
+    write_files(tmp_path, 16, "unrelated-16")
+    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog())
+    assert steps_in(tmp_path) == [10, 15, 16]
+    save(tmp_path, 20, parent="old-10")
+    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-20", 20))
+    assert steps_in(tmp_path) == [10, 16, 20]
+    assert list(note.parent.iterdir()) == [note]
+
+
+def test_commit_during_a_removal_leaves_no_manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cleanup, "remove_leftover_files", lambda path, _keep: (path / MANIFEST).touch())
+    write_files(tmp_path, 1, f"{RUN}-1")
+    save(tmp_path, 2)
+    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=3, catalog=catalog_after(f"{RUN}-2", 2))
+    assert len(list_manifests(tmp_path, JOB)) == 1
+
+
+def test_attempt_of_a_saver_is_abandoned_when_it_has_failed_or_was_repeated() -> None:
+    failed = Catalog(failed=CheckpointFailed(checkpoint="r-g2n20s7", reason=""))
+    assert failed.is_abandoned("r-g2n20s7", 20)
+    assert not failed.is_abandoned("r-g2n20s8", 20)
+    assert catalog_after("r-g2n20s8", 20).is_abandoned("r-g2n20s7", 20)
+    assert not catalog_after("r-g2n20s8", 20).is_abandoned("r-g2n21", 20)
+
+
+def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> None:
+    records = RunRecords(tmp_path, JOB)
+    for term, run in enumerate(("old", RUN), 1):
+        records.mark(run)
+        assert records.claim(JobSubmitted(run=run, script="t.py", term=term), "log")
+        write_files(tmp_path, term, f"{run}-g1n1s7")
+        (tmp_path / JOB / saver_claim_name(run, 1, 1)).touch()
+    write_files(tmp_path, 3, "independent-g1n3")
+    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
+    assert steps_in(tmp_path) == [2, 3]
+    assert [path.name for path in tmp_path.glob("*/.saving-*")] == [saver_claim_name(RUN, 1, 1)]
+
+
+@pytest.mark.parametrize(
+    "restored",
+    [
+        CheckpointRestored(run=RUN, checkpoint="", step=12, worker="a", generation=2, memory=True),
+        MilestoneReached(run=RUN, generation=2, milestone="restore", step=12),
+    ],
+    ids=["ring", "restart"],
+)
+def test_request_is_repeated_after_a_restart_until_it_is_fulfilled(restored: Event) -> None:
+    def requested_after(*events: Event) -> list[int]:
+        state = CheckpointState(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir="saved"))
+        for event in events:
+            state = decide(state, ReducerInput(JOB, event, 0.0, live=False)).state
+        return [out.event.at_step for out in decide(state, ReducerInput(JOB, Tick(), 0.0)).out]
+
+    request = CheckpointRequested(at_step=10)
+    assert requested_after(request) == requested_after(restored) == []
+    assert requested_after(request, catalog_after(f"{RUN}-g1n9", 9).committed, restored) == [13]
+    assert requested_after(request, catalog_after(f"{RUN}-g1n10", 10).committed, restored) == []
+    assert requested_after(CheckpointRequested(at_step=20), restored) == [20]
+    assert requested_after(request, restored, CheckpointRequested(at_step=13)) == []

@@ -1,0 +1,193 @@
+"""Tests that the Prometheus metrics match the event log, the exposition format and the documentation."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+import subprocess
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from reknit.config.settings import MonitorSettings
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRestored,
+    LoggedValue,
+    NodeProgress,
+    ReductionSelected,
+    ReductionServerJoined,
+    RingRecovered,
+    ServerHeartbeat,
+    StepsCommitted,
+    WorkerExited,
+    WorkerHeartbeat,
+    WorkerStuck,
+)
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.services.monitor.counters import Histogram
+from reknit.services.monitor.exporter import MetricsCollector, ProcessStatsPoller
+from reknit.services.monitor.metrics import Process, services_in
+from reknit.services.monitor.notifications.delivery import recipients
+from support.reference_pages import documented_metrics
+from support.services.watched import MonitoredJob
+
+
+def job_with_all_metrics() -> MonitoredJob:
+    """Return a job whose history gives every metric a value."""
+    job = MonitoredJob("w1-0", "w2-0", max_restarts=3)
+    job.advance(5)
+    job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped"))
+    job.publish(WorkerExited(worker="w2-0", incarnation=1, node="w2", pid=9, code=-9))
+    job.change("w1-0", reason="w2-0 died", removed=("w2-0",))
+    job.publish(RingRecovered(worker="w1-0", generation=2, step=21, seconds=0.14))
+    job.publish(CheckpointCommitted(checkpoint="c", step=20, path="/c", bytes=1000, seconds=0.3))
+    job.publish(CheckpointFailed(checkpoint="d", reason="disk full"))
+    job.publish(ReductionServerJoined(run="r1", server="s", address="h:1"))
+    job.publish(ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1e9}, reason="it is faster"))
+    job.heartbeat(ServerHeartbeat(server="s", address="h:1", chunks=7))
+    job.advance(2)
+    return job
+
+
+def scrape(job: MonitoredJob) -> str:
+    senders = recipients(MonitorSettings(alert_webhook="http://x/", alert_command="true"))
+    services = [Process("shards", "h", 1, 2.0)]
+    store = {"stats": {"storage": 5}, "config": {"max_storage": 9}}
+    brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]
+    others = ProcessStatsPoller()
+    others.services, others.brokers = services, brokers
+    collector = MetricsCollector(lambda: {"j": job.state}, lambda: job.now, others, senders)
+    return collector.render("")[0].decode()
+
+
+def samples(text: str) -> dict[str, float]:
+    """Parse a scrape into a mapping from the metric name and its label values to the sample value."""
+    return {
+        s.name + "".join(f" {v}" for k, v in sorted(s.labels.items()) if k != "job_name"): s.value
+        for family in text_string_to_metric_families(text)
+        for s in family.samples
+    }
+
+
+def test_counters_match_event_log_and_survive_monitor_restart() -> None:
+    job = job_with_all_metrics()
+    found = samples(scrape(job))
+    assert found["reknit_steps_total"] == job.step
+    assert found["reknit_samples_total"] == job.step * 8
+    assert found["reknit_world_changes_total unplanned"] == 2
+    assert found["reknit_worker_failures_total signal"] == 1
+    assert found["reknit_recovery_duration_seconds_bucket unplanned 0.256"] == 1
+    assert found["reknit_recovery_duration_seconds_bucket unplanned 0.128"] == 0
+    assert found["reknit_recovery_duration_seconds_sum unplanned"] == 0.14
+    assert found["reknit_alerts_raised_total worker-stuck warning"] == 1
+    assert found["reknit_checkpoint_failures_total"] == 1
+    assert (found["reknit_reduction_server_up s"], found["reknit_reduction_server_chunks_total s"]) == (1, 7)
+    totals = job.state.totals
+    job.restart_monitor()
+    assert job.state.totals == totals
+
+
+def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+
+    def commit(first: int, last: int, generation: int = 1) -> None:
+        times = {3: last + 1 - first}
+        owners = split(4, job.workers)
+        event = StepsCommitted(
+            run="r1", first=first, last=last, generation=generation, ranges=owners, slots=4, times=times, seconds=0.1
+        )
+        job.publish(event)
+
+    commit(0, 9)
+    commit(5, 14, 1)
+    commit(5, 14, 1)
+    assert (job.state.totals.steps, job.state.totals.samples) == (15, 120)
+    assert sum(job.state.totals.step_times.counts) == 10, (
+        "step times of overlapping records cannot be attributed and must be skipped"
+    )
+    job.publish(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="w1-0", generation=2))
+    commit(10, 14, 2)
+    assert job.state.totals.steps == 20
+
+
+def test_goodput_and_lost_seconds_end_at_the_latest_heartbeat() -> None:
+    job = MonitoredJob("w1-0", "w2-0", mode="ring")
+    job.advance(5)
+    job.change("w1-0", reason="w2-0 died", removed=("w2-0",))
+    job.advance(3, commit=False)
+    found, report = samples(scrape(job)), job.state.report()
+    lost = sum(value for name, value in found.items() if name.startswith("reknit_lost_seconds "))
+    assert 0 < lost < report["wall_seconds"]
+    assert found["reknit_goodput_ratio"] == pytest.approx(1 - lost / report["wall_seconds"])
+    job.tick(1000)
+    assert samples(scrape(job))["reknit_goodput_ratio"] == found["reknit_goodput_ratio"]
+
+
+def test_goodput_is_omitted_after_the_event_log_was_lost() -> None:
+    job = MonitoredJob("w1-0", mode="ring")
+    job.advance(5)
+    assert "reknit_goodput_ratio" in samples(scrape(job))
+    job.state = dataclasses.replace(job.state, timeline=dataclasses.replace(job.state.timeline, has_lost_events=True))
+    assert not [name for name in samples(scrape(job)) if name.startswith(("reknit_goodput", "reknit_lost_seconds"))]
+
+
+def test_unknown_lost_seconds_are_omitted() -> None:
+    job = MonitoredJob("w1-0", mode="restart")
+    job.advance(5, commit=False)
+    found = samples(scrape(job))
+    assert found["reknit_goodput_is_upper_bound"] == 1
+    assert "reknit_lost_seconds detection" in found
+    assert "reknit_lost_seconds repeated_steps" not in found
+
+
+def test_histogram_buckets_are_cumulative() -> None:
+    histogram = Histogram().observe(0.0009).observe(0.1).merge({7: 3, 99: 1}, 5000.0)
+    buckets = dict(histogram.buckets())
+    assert (buckets["0.001"], buckets["0.064"], buckets["0.128"], buckets["+Inf"]) == (1, 1, 5, 6)
+    assert list(buckets.values()) == sorted(buckets.values())
+
+
+def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
+    one = {"name": "reknit-shards", "metadata": {"node": "h"}, "endpoints": [{"data": {"rss": 5, "cpu_seconds": 1.5}}]}
+    found = services_in([one, one, {"name": "other"}, {"name": "x", "endpoints": []}])
+    assert found == [Process("shards", "h", 10, 3.0)]
+
+
+def test_documented_metrics_match_scraped_metrics() -> None:
+    ring, restart = job_with_all_metrics(), job_with_all_metrics()
+    progress = NodeProgress(5, 0.1, 4, 20.0, {"accuracy": LoggedValue(0.5)})
+    status = dataclasses.replace(restart.state.status, mode="restart", reported=progress)
+    restart.state = dataclasses.replace(restart.state, status=status)
+    found = [family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))]
+    families = {f.name + ("_total" if f.type == "counter" else "") for f in found}
+    assert documented_metrics() == families
+
+
+def test_series_count_does_not_grow_with_worker_failures() -> None:
+    job = job_with_all_metrics()
+    before = samples(scrape(job)).keys()
+    for incarnation in range(2, 6):
+        job.incarnations["w1-0"] = incarnation
+        job.change("w1-0", reason="again", removed=("w1-0",))
+        job.advance(1)
+        job.publish(WorkerExited(worker="w1-0", incarnation=incarnation, node="w1", pid=incarnation, code=-9))
+    states = {name for name in samples(scrape(job)).keys() - before if not name.startswith("reknit_alerts")}
+    assert all(name.startswith("reknit_workers ") for name in states)
+
+
+def test_series_count_is_linear_in_worker_count() -> None:
+    names = [f"w{i}-0" for i in range(1000)]
+    job = MonitoredJob(*names)
+    job.heartbeat(*(WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
+    assert len(samples(scrape(job))) < 6 * len(names)
+
+
+def test_promtool_accepts_metrics() -> None:
+    program = shutil.which("promtool")
+    if program is None:
+        pytest.skip("promtool is not installed (apt install prometheus)")
+    exposition = scrape(job_with_all_metrics())
+    found = subprocess.run([program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False)
+    assert (found.returncode, found.stdout + found.stderr) == (0, "")

@@ -1,0 +1,118 @@
+"""The private APIs of Lightning that reknit uses, and the parts of `reknit.lightning` that need no job."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import importlib
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, RandomSampler
+
+import reknit.lightning
+from reknit._utils.errors import StateError, UsageError
+from reknit.worker.integrations.lightning import _compat, api, batches, topology
+from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
+from reknit.worker.state.loops.pipeline import Pipeline
+
+pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
+
+Pair = collections.namedtuple("Pair", "inputs targets")
+
+
+@dataclasses.dataclass
+class Example:
+    pair: Pair
+
+
+@pytest.fixture(params=["lightning.pytorch", "pytorch_lightning"])
+def package(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.chdir(tmp_path)
+    return importlib.import_module(request.param)
+
+
+def test_probe_accepts_the_installed_version(package: Any) -> None:
+    trainer = package.Trainer(accelerator="cpu")
+    assert _compat.package_of(trainer) is package
+    _compat.probe(trainer)
+
+
+def test_probe_names_a_missing_attribute(package: Any) -> None:
+    trainer = package.Trainer(accelerator="cpu")
+    del trainer._logger_connector._first_loop_iter
+    with pytest.raises(UsageError, match="_first_loop_iter"):
+        _compat.probe(trainer)
+
+
+def test_generator_of_a_wrapped_sampler_is_found(package: Any) -> None:
+    wrapper = package.trainer.connectors.data_connector.DistributedSamplerWrapper
+    sampler = RandomSampler(range(8), generator=torch.Generator())
+    loader: Any = DataLoader(range(8), sampler=wrapper(sampler, num_replicas=2, rank=0))
+    assert any(variable.owner is sampler.generator for variable in Pipeline(loader).variables)
+
+
+def test_attach_changes_nothing_outside_reknit_run(package: Any) -> None:
+    trainer = package.Trainer(accelerator="cpu")
+    before = dict(vars(trainer)), list(trainer.callbacks)
+    reknit.lightning.attach(trainer)
+    assert (vars(trainer), trainer.callbacks) == before
+
+
+def test_attach_rejects_another_object() -> None:
+    with pytest.raises(UsageError, match="expects a Trainer"):
+        reknit.lightning.attach(torch.nn.Identity())
+
+
+def test_unsupported_settings_are_rejected(package: Any) -> None:
+    with pytest.raises(UsageError, match="starts processes"):
+        api._check_strategy(package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package)
+    with pytest.raises(UsageError, match="StochasticWeightAveraging"):
+        api._check_setup(package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package)
+
+
+def test_only_the_last_and_the_newest_checkpoint_are_the_latest(package: Any, tmp_path: Path) -> None:
+    names = ["own/old.ckpt", "own/new.ckpt", "own/last.ckpt", "other/last.ckpt"]
+    for time, name in enumerate(names):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+        os.utime(name, (time, time))
+    files = CheckpointFiles(package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")]))
+    assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == ["own/new.ckpt", "own/last.ckpt"]
+
+
+def test_checkpoint_of_a_slurm_requeue_is_the_latest(package: Any, tmp_path: Path) -> None:
+    names = ["hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt"]
+    for time, name in enumerate(names):
+        (tmp_path / name).touch()
+        os.utime(name, (time, time))
+    files = CheckpointFiles(package.Trainer(accelerator="cpu", enable_checkpointing=False))
+    assert list(filter(files.is_latest, names)) == ["hpc_ckpt_2.ckpt"]
+
+
+def test_packed_batch_keeps_the_types_of_its_containers() -> None:
+    batch = collections.UserDict(examples=[Example(Pair(1, (2, "text")))])
+    restored = batches.unpack(batches.pack(batch))
+    assert restored == batch
+    assert (type(restored), type(restored["examples"][0].pair)) == (collections.UserDict, Pair)
+
+
+def test_unpack_calls_only_the_constructors_of_containers() -> None:
+    with pytest.raises(StateError):
+        batches.unpack(("builtins", "print", []))
+
+
+@pytest.mark.parametrize(("num_nodes", "devices", "declared"), [(2, 2, 4), (1, 4, None), (1, 1, None), (3, 2, None)])
+def test_layout_follows_the_job(
+    package: Any, monkeypatch: pytest.MonkeyPatch, num_nodes: int, devices: int, declared: int | None
+) -> None:
+    variables = {"TORCHELASTIC_RUN_ID": 0, "WORLD_SIZE": 6, "LOCAL_WORLD_SIZE": 2, "RANK": 0, "LOCAL_RANK": 0}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # Lightning's launcher would change the threads of this process.
+    trainer = package.Trainer(accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices)
+    assert topology.match_world_size(trainer) == declared
+    assert trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"]) == 6

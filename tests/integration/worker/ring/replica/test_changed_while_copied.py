@@ -1,0 +1,47 @@
+"""Tests that a checkpoint stays consistent when the script modifies weights while they are being copied."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from reknit.config.child_process_env import Endpoint
+from reknit.deploy.embedded_broker import Broker
+from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested
+from support.scripts.changing import fade
+from support.worker_group import WorkerGroup
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
+    broker = Broker(tmp_path_factory.mktemp("broker"))
+    try:
+        yield broker.start()
+    finally:
+        broker.stop()
+
+
+@pytest.mark.slow
+def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endpoint, tmp_path: Path) -> None:
+    with WorkerGroup(endpoint, tmp_path, f"{fade.__module__}:{fade.__name__}", checkpoints=True) as group:
+        group.start("w0")
+        group.world("w0")
+
+        def ended() -> list[int]:
+            return [event.step for kind in (CheckpointCommitted, CheckpointFailed) for event in group.of(kind)]
+
+        for count in range(3):
+            group.publish(CheckpointRequested(at_step=max(ended(), default=0) + 1))
+            group.until(lambda count=count: len(ended()) > count)
+        failed = {e.checkpoint: e.reason for e in group.of(CheckpointFailed)}
+        found = {}
+        for file in (group.directory / "checkpoints").rglob("chunk*.safetensors"):
+            values = load_file(file)["flat"].view(torch.float32).unique().tolist()
+            found.setdefault(file.parent.name, set()).update(values)
+    torn = {name: values for name, values in found.items() if len(values - {0.0}) > 1}
+    assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (torn, failed)
+    assert len(failed) <= 1, "after the first conflict, the script must wait for the copy"

@@ -1,0 +1,62 @@
+"""Tests that `ring.save` writes a file once and atomically."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from pickle import PicklingError
+
+import pytest
+import torch
+
+import reknit
+from reknit._utils.errors import UsageError
+from reknit.config.child_process_env import Endpoint
+from support.worker_group import WorkerGroup
+
+SCRIPT = "support.scripts.keeper:train"
+
+
+def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:
+    path = tmp_path / "best.pt"
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, path=str(path)) as group:
+        group.start("w0", "w1")
+        group.world("w0", "w1")
+        assert group.finish("w0", "w1") == {"w0": [True] * 4, "w1": [False] * 4}
+    found = torch.load(path)
+    assert found["step"] == 3
+    assert torch.equal(found["much"], torch.full((5000,), 3.0))
+    assert [p.name for p in tmp_path.iterdir() if p.is_file()] == ["best.pt"]
+
+
+def test_previous_file_survives_when_main_process_dies_while_writing(endpoint: Endpoint, tmp_path: Path) -> None:
+    path = tmp_path / "best.pt"
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, path=str(path)) as group:
+        group.start("w0", "w1", hold={"w0": (1, -1)})
+        group.world("w0", "w1")
+        group.held("w0")
+        group.want("w0", point="writing")
+        group.go("w0")
+        group.held("w0", point="writing")
+        assert torch.load(path)["step"] == 1
+        group.kill("w0")
+        assert torch.load(path)["step"] == 1
+        group.world("w1")
+        wrote = group.finish("w1")["w1"]
+        assert wrote[-1] is True
+    assert torch.load(path)["step"] == 3
+
+
+def test_failed_save_raises_and_keeps_previous_file(tmp_path: Path) -> None:
+    path = tmp_path / "best.pt"
+    with reknit.join(reknit.State(model=torch.nn.Linear(1, 1))) as ring:
+        with pytest.raises(UsageError, match="before the first training step"):
+            ring.save(torch.ones(3), path)
+        next(ring.steps([0, 1], micro_batch=1))
+        assert ring.save(torch.ones(3), path)
+        with pytest.raises((AttributeError, PicklingError)):  # PicklingError since Python 3.14.
+            ring.save(lambda: 0, path)
+        assert torch.equal(torch.load(path), torch.ones(3))
+        assert list(tmp_path.iterdir()) == [path]
+        assert ring.save(torch.ones(3), tmp_path / "a" / "new directory" / "best.pt")
+        with pytest.raises(FileExistsError):
+            ring.save(torch.ones(3), path / "best.pt")  # The parent path is a file.

@@ -1,0 +1,56 @@
+"""Tests for reading a snapshot from a node that does not respond."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+
+import pytest
+
+from reknit._utils.errors import CheckpointError
+from reknit.config.child_process_env import Endpoint, RunContext
+from reknit.network.links import peer_connection
+from reknit.network.links.listener import Listener
+from reknit.worker.state.snapshots import memory_source, transfer
+from reknit.worker.state.snapshots.parts import Copy, Part
+from support.timeouts import TIMEOUT
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_connection, "SILENCE", 0.2)
+    monkeypatch.setattr(memory_source, "_RETRY_PAUSES", (0.0,) * 4)
+    monkeypatch.setattr(memory_source, "_UNRESPONSIVE_PAUSE", 0.0)
+
+
+def read(address: str, timeout: float) -> bytes:
+    context = RunContext(
+        endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", unresponsive_timeout=timeout
+    )
+    copy = Copy(part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1)
+    with contextlib.closing(memory_source.MemorySource([copy], {}, context)) as source:
+        return bytes(source.read(0, 0, 4, 0))
+
+
+def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
+    attempts = itertools.count()
+
+    def serve(connection: socket.socket) -> None:
+        connection.settimeout(TIMEOUT)
+        peer_connection.receive(connection)
+        if next(attempts) >= 5:
+            connection.sendall(b"data")
+        connection.recv(1)
+
+    with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
+        listener = Listener("j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False)
+        with contextlib.closing(listener):
+            assert read(listener.address, TIMEOUT) == b"data"
+
+
+def test_read_does_not_wait_for_a_node_that_refuses_connections() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(CheckpointError):
+            read(f"127.0.0.1:{closed.getsockname()[1]}", float("inf"))

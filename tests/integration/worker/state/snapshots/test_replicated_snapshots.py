@@ -1,0 +1,53 @@
+"""Tests for the digests and the memory budget of a rank's snapshots."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from reknit._utils import memfd
+from reknit.config.child_process_env import Endpoint, RunContext
+from reknit.network.links import peer_connection
+from reknit.network.links.listener import Listener
+from reknit.worker.process.agent_channel import Attached
+from reknit.worker.state.group import Group
+from reknit.worker.state.snapshots import transfer
+from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.parts import Copy, Part, StepDigests
+from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
+
+
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[ReplicatedSnapshots]:
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", snapshot_memory=3)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        yield ReplicatedSnapshots(Group(), ours, Attached(1, {}, "", 0, 0.0), context)
+
+
+def test_digests_are_read_from_another_node_while_it_is_available(memory: ReplicatedSnapshots) -> None:
+    part = Part(step=1, rank=0, world_size=1)
+    digests = StepDigests(*range(7))
+    file = SnapshotFile(memfd.create("test"))
+    file.seal(part)
+    file.record(2, digests)
+
+    def serve(connection: socket.socket) -> None:
+        transfer.serve(connection, print, lambda _: os.dup(file.descriptor), bytes, dict)
+
+    with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
+        listener = Listener("j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False)
+        with contextlib.closing(listener):
+            copy = Copy(part=part, name="f", node="b", address=listener.address, last_step=2, has_digests=True)
+            assert memory.read_digests(copy) == {2: digests}
+    assert memory.read_digests(copy) == {}
+
+
+def test_budget_applies_when_a_part_grows_slowly(memory: ReplicatedSnapshots) -> None:
+    rejected = next(size for size in range(2**19, 2**21, 1000) if not memory.prepare(size, leaving=False))
+    assert 2**20 < rejected < 1.03 * 2**20

@@ -1,0 +1,13 @@
+import subprocess
+import sys
+
+
+def test_nats_is_imported_without_aiohttp_and_aiohttp_remains_available() -> None:
+    program = """
+import importlib.util, sys
+from reknit._utils.startup import import_nats_without_websockets
+import_nats_without_websockets()
+assert "nats" in sys.modules and "aiohttp" not in sys.modules
+assert importlib.util.find_spec("aiohttp") is not None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,0 +1,129 @@
+"""Tests for the `reknit checkpoints` commands on a local checkpoint directory."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from typer.testing import CliRunner, Result
+
+from reknit.cli.app import application
+from reknit.worker.ring.replica.tracked import Tracked
+from support.checkpoints import save
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory with checkpoints at steps 1 to 3 of one run, and at step 2 of a second run."""
+    monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    parent = ""
+    for step in (1, 2, 3):
+        with torch.no_grad():
+            model.weight.fill_(step)
+        save(tmp_path / "saved", step, parent=parent, tracked=Tracked(model=model, optimizer=optimizer))
+        parent = f"run-a-{step}"
+    save(tmp_path / "saved", 2, run="run-b")
+    return tmp_path
+
+
+def call(*args: str, code: int = 0) -> Result:
+    result = CliRunner().invoke(application("checkpoints"), ["checkpoints", *args])
+    assert result.exit_code == code, f"{result.output}\n{result.exception!r}"
+    return result
+
+
+def call_for_job(*args: str, code: int = 0) -> Result:
+    return call(*args, "--checkpoint-dir", "saved", "--job", "job", code=code)
+
+
+def call_json(*args: str, code: int = 0) -> Any:
+    return json.loads(call_for_job(*args, "--json", code=code).stdout)
+
+
+def ids() -> list[str]:
+    return [row["id"] for row in call_json("ls")]
+
+
+def test_show_and_verify(root: Path) -> None:
+    shown = call_json("show", "run-a-3")
+    assert (shown["step"], shown["run"]) == (3, "run-a")
+    [model] = shown["objects"]
+    assert (model["object"], model["tensors"], model["elements"], model["types"]) == ("model", 2, 6, ["float32"])
+    text = call_for_job("show", "3").stdout
+    assert "model" in text
+    assert "3 steps and 0 full epochs completed" in text
+    assert "all hashes match" in call_for_job("verify", "1").stdout
+    chunk = next(root.glob("saved/job/*-run-a-1/chunk-*"))
+    chunk.write_bytes(b"x" * chunk.stat().st_size)
+    assert "is damaged" in call_for_job("verify", "1", code=1).stderr
+
+
+def test_export_writes_model_files(root: Path) -> None:
+    written = call_json("export", "run-a-2", "--to", "out/model.safetensors")
+    assert (written["step"], written["left_out"]) == (2, ["optimizer"])
+    assert load_file("out/model.safetensors")["weight"].eq(2).all()
+    # The job is inferred from the path.
+    directory = next(root.glob("saved/job/*-run-a-1"))
+    result = call("export", str(directory), "--to", "one.pt", "--what", "all")
+    assert "exported all at step 1 to one.pt" in result.stderr
+    assert torch.load("one.pt", weights_only=True)["reknit"]["step"] == 1
+    assert "already exists" in call("export", str(directory), "--to", "one.pt", code=2).stderr
+    assert "unsupported export format" in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
+    assert call("diff", str(directory), "out/model.safetensors", code=1)
+    assert call_for_job("diff", "run-a-2", "out/model.safetensors").stderr.endswith("equal\n")
+
+
+def test_diff_reports_changed_tensors(root: Path) -> None:
+    found = call_json("diff", "run-a-1", "run-a-3", code=1)
+    [weight] = found["differences"]
+    assert (weight["name"], weight["changed"], weight["largest"], weight["relative"]) == ("model.weight", 4, 2.0, 2.0)
+    assert "4 of 4" in call_for_job("diff", "1", "3", code=1).stdout
+    assert call_json("diff", "3", "3")["equal"]
+
+
+def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
+    assert "2 checkpoints matching '2'" in call_for_job("show", "2", code=2).stderr
+    assert "run-b-2" in call_for_job("show", "2", code=2).stderr
+    assert "no checkpoint matching '9'" in call_for_job("show", "9", code=2).stderr
+    assert "no such directory" in call_for_job("show", "else/where", code=2).stderr
+    assert call_json("show")["checkpoint"] == "run-b-2", "the default must be the last checkpoint committed"
+
+
+def test_pin_unpin_and_rm(root: Path) -> None:
+    call_for_job("pin", "1")
+    assert [row["id"] for row in call_json("ls") if row["pinned"]] == ["run-a-1"]
+    assert "unpin run-a-1" in call_for_job("rm", "1", code=2).stderr
+    call_for_job("unpin", "1")
+    call_for_job("rm", "1")
+    call_for_job("rm", "3")
+    assert ids() == ["run-b-2", "run-a-2"]
+    assert "could not resume without" in call_for_job("rm", "run-a-2", code=2).stderr
+    call_for_job("rm", "run-a-2", "--last")
+    assert ids() == ["run-b-2"]
+    assert [path.name for path in root.glob("saved/job/*")] == ["step-00000002-run-b-2"]
+
+
+def test_rm_deletes_corrupt_checkpoint_but_not_foreign_files(root: Path) -> None:
+    damaged = next(root.glob("saved/job/*-run-a-1"))
+    (damaged / "manifest.json").write_text("{}")
+    (damaged / "notes.txt").write_text("mine")
+    call_for_job("rm", "run-a-1")
+    assert [path.name for path in damaged.iterdir()] == ["notes.txt"]
+    site = root / "site"
+    site.mkdir()
+    (site / "manifest.json").write_text("{}")
+    assert "cannot delete" in call("rm", str(site), code=2).stderr
+    moved = root / "saved" / "other"
+    moved.mkdir()
+    foreign = next(root.glob("saved/job/*-run-a-3")).rename(moved / "step-00000003-run-a-3")
+    assert "cannot delete" in call("rm", str(foreign), code=2).stderr
+    assert (site / "manifest.json").exists()
+    assert (foreign / "manifest.json").exists()

@@ -1,0 +1,134 @@
+"""Tests for the launcher's checkpoint warnings: one per failure, and a summary of what can be resumed."""
+
+from __future__ import annotations
+
+import pytest
+
+from reknit.events import (
+    Alert,
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    Event,
+    JobFinished,
+    JobSubmitted,
+    LastStepReported,
+)
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status
+from reknit.launcher.outcome import Failures, RunSummary, final_summary, unsaved
+from reknit.launcher.progress import grace_warning, line_of
+
+FULL = "w0 cannot write to /ck: No space left on device"
+
+
+def status(*events: Event) -> Status:
+    found = Status("j")
+    for event in (JobSubmitted(run="r", script="t.py"), *events):
+        found = apply_event(found, event, 0.0)
+    return found
+
+
+def failed(checkpoint: str, reason: str = FULL) -> CheckpointFailed:
+    return CheckpointFailed(checkpoint=checkpoint, reason=reason)
+
+
+def committed(checkpoint: str, step: int) -> CheckpointCommitted:
+    return CheckpointCommitted(checkpoint=checkpoint, step=step, path="p", bytes=1, seconds=0.1)
+
+
+def finished(step: int, outcome: str = "completed") -> JobFinished:
+    return JobFinished(run="r", outcome=outcome, step=step)  # type: ignore[arg-type]
+
+
+def restored(step: int) -> CheckpointRestored:
+    return CheckpointRestored(run="r", checkpoint="q-1", step=step, worker="w0", generation=1)
+
+
+@pytest.mark.parametrize(
+    ("events", "outcome", "expected"),
+    [
+        ((), "completed", ""),
+        ((finished(50),), "completed", ""),
+        ((committed("a", 20), finished(50)), "completed", ""),
+        (
+            (failed("a", "w0: other"), failed("b"), finished(50)),
+            "completed",
+            f"no checkpoint was written: 2 failed; last error: {FULL}",
+        ),
+        (
+            (committed("a", 20), failed("b"), finished(50)),
+            "completed",
+            f"the latest checkpoint is at step 20; a later checkpoint failed: {FULL}",
+        ),
+        (
+            (committed("a", 20), failed("b"), failed("c"), finished(50)),
+            "stopped",
+            f"the latest checkpoint is at step 20; 2 later checkpoints failed: {FULL}",
+        ),
+        ((failed("a"), committed("b", 40), finished(50)), "completed", ""),
+        (
+            (finished(50, "stopped"),),
+            "stopped",
+            "no checkpoint was written: the 50 steps of this run cannot be resumed",
+        ),
+        ((finished(0, "stopped"),), "stopped", ""),
+        ((finished(50),), "drained", ""),
+        (
+            (restored(40), finished(50, "stopped")),
+            "stopped",
+            "no checkpoint was written: --resume latest will resume from step 40 again",
+        ),
+        ((restored(40), finished(40, "stopped")), "stopped", ""),
+    ],
+)
+def test_final_warning_describes_resumable_state(events: tuple[Event, ...], outcome: str, expected: str) -> None:
+    assert unsaved(status(*events), outcome) == expected
+
+
+def test_failure_reported_by_several_writers_counts_once() -> None:
+    found = status(failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
+    assert (found.saving.failures, found.saving.failed) == (1, FULL)
+
+
+def test_late_failure_does_not_revert_committed_checkpoint() -> None:
+    found = status(committed("a", 20), failed("a"))
+    assert (found.saving.failures, found.saving.failed, found.saving.step) == (0, "", 20)
+
+
+def test_request_is_shown_until_a_checkpoint_ends() -> None:
+    found = status(CheckpointRequested(at_step=20))
+    assert found.saving.requested
+    assert not apply_event(found, failed("b"), 1.0).saving.requested
+    assert not apply_event(found, committed("b", 20), 1.0).saving.requested
+
+
+def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
+    assert line_of(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
+    for state in ("raised", "cleared"):
+        alert = Alert(alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL)  # type: ignore[arg-type]
+        assert line_of(alert) is None
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ((), "no checkpoint; 50 steps not saved"),
+        ((committed("a", 20),), "latest checkpoint at step 20; 30 later steps not saved"),
+        ((committed("a", 50),), "latest checkpoint at step 50; to resume"),
+        ((restored(49),), "latest checkpoint at step 49; 1 later step not saved"),
+    ],
+)
+def test_summary_counts_the_unsaved_steps(mode: str, events: tuple[Event, ...], expected: str) -> None:
+    exited = LastStepReported("r", 1, 50)
+    found = Status("j")
+    for event in (JobSubmitted(run="r", script="t.py", mode=mode), *events, exited, finished(50, "stopped")):
+        found = apply_event(found, event, 0.0)
+    assert any(expected in text for text, _ in final_summary(RunSummary("stopped", "SIGTERM", 1.0, found, Failures())))
+
+
+def test_checkpoint_that_exceeds_the_grace_period_causes_a_warning() -> None:
+    assert grace_warning(committed("a", 20), grace=30) is None
+    assert "--grace" in grace_warning(committed("a", 20), grace=0.05)

@@ -1,0 +1,53 @@
+"""Tests for validating user requests to a running job: drain, scale and checkpoint."""
+
+from __future__ import annotations
+
+import pytest
+
+from reknit._utils.errors import UsageError
+from reknit.events import AgentJoined, CheckpointRequested, DrainRequested, JobScaled, JobSubmitted, Terms
+from reknit.job.status import requests
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status
+from support.services.history import member, registered, world
+
+TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
+
+
+def job(*workers: str) -> Status:
+    status = Status("j")
+    spec = JobSubmitted(run="r1", script="t.py", checkpoint_dir="/c")
+    for event in (spec, *(registered(w, TERMS) for w in workers), world(1, *map(member, workers))):
+        status = apply_event(status, event, 0.0)
+    return status
+
+
+def job_with_node() -> Status:
+    return apply_event(job("n-0"), AgentJoined(node="n", run="r1", host="h", pid=1, nproc=1), 0.0)
+
+
+def test_valid_request_returns_event() -> None:
+    assert requests.drain(job("n-0", "n-1"), "n-0", "hot") == DrainRequested(target="n-0", reason="hot", is_manual=True)
+    replaced = DrainRequested(target="n-0", replace=True, is_manual=True)
+    assert requests.drain(job("n-0"), "n-0", replace=True) == replaced, (
+        "the last worker can be replaced, because its replacement joins first"
+    )
+    assert requests.scale(job("n-0"), 4) == JobScaled(workers=4)
+    requested = requests.checkpoint(job("n-0"), "before lunch")
+    assert requested == CheckpointRequested(at_step=1, reason="before lunch")
+
+
+def test_invalid_request_raises_usage_error() -> None:
+    status = job("n-0")
+    with pytest.raises(UsageError, match="n-0: it is the last worker of job j"):
+        requests.drain(status, "n-0")
+    with pytest.raises(UsageError, match="has no node or worker 'n-7'"):
+        requests.drain(status, "n-7")
+    with pytest.raises(UsageError, match="cannot replace n: it is a node"):
+        requests.drain(job_with_node(), "n", replace=True)
+    with pytest.raises(UsageError, match="cannot scale to 0 workers"):
+        requests.scale(status, 0)
+    with pytest.raises(UsageError, match="cannot scale job 'j' to 5 workers"):
+        requests.scale(status, 5)
+    with pytest.raises(UsageError, match="no checkpoint directory"):
+        requests.checkpoint(Status("j"), "")

@@ -1,0 +1,27 @@
+"""When the launcher prints what a paused run is waiting for."""
+
+from __future__ import annotations
+
+from reknit.events import WorldChanged
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status
+from reknit.launcher.progress import REPEAT_INTERVAL, WaitingNotices, missing
+
+
+def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
+    message = WaitingNotices()
+    assert message.should_print("2 more nodes", 100.0)
+    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2)
+    assert not message.should_print("", 100.0 + REPEAT_INTERVAL / 2), "nothing is missing"
+    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2), "the message has not changed"
+    assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2)
+    assert not message.should_print("1 more node", 100.0 + REPEAT_INTERVAL)
+    assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2 + REPEAT_INTERVAL)
+
+
+def test_only_a_paused_run_waits() -> None:
+    status = Status("j")
+    assert missing(status) == ""
+    for state, waits in (("paused", "1 more node"), ("running", ""), ("finished", "")):
+        world = WorldChanged(generation=1, run="", status=state, members=(), awaiting="1 more node")  # type: ignore[arg-type]
+        assert missing(apply_event(status, world, 0.0)) == waits

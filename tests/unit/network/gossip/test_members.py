@@ -1,0 +1,177 @@
+"""Tests for gossip update precedence, dissemination limits and suspicion timeouts."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from reknit.network.gossip.broadcast_queue import BroadcastQueue
+from reknit.network.gossip.config import TRAIN
+from reknit.network.gossip.lifeguard import LocalHealth, suspect
+from reknit.network.gossip.members import MemberList, MemberUpdate, State, newer, with_state
+from support.membership.gossip_timing import FAST
+
+NAMES = ("a", "b", "c", "d")
+
+
+def alive(name: str, epoch: int = 1, incarnation: int = 0) -> MemberUpdate:
+    return MemberUpdate(name, epoch, incarnation, State.ALIVE, name, 1, name)
+
+
+updates = st.builds(
+    lambda name, epoch, incarnation, state: MemberUpdate(name, epoch, incarnation, state, f"{name}{epoch}", 1, "x"),
+    st.sampled_from(NAMES),
+    st.integers(1, 3),
+    st.integers(0, 3),
+    st.sampled_from(list(State)),
+)
+
+
+@pytest.mark.parametrize(
+    ("one", "than", "expected"),
+    [
+        (alive("a", 1, 0), alive("a", 1, 0), False),
+        (alive("a", 1, 1), with_state(alive("a"), State.SUSPECT, "b"), True),
+        (with_state(alive("a"), State.SUSPECT, "b"), alive("a"), True),
+        (alive("a"), with_state(alive("a"), State.SUSPECT, "b"), False),
+        (with_state(alive("a"), State.DEAD, "b"), with_state(alive("a"), State.SUSPECT, "b"), True),
+        (alive("a", 2), with_state(alive("a", 1, 9), State.LEFT, "a"), True),
+        (with_state(alive("a", 1, 9), State.LEFT, "a"), alive("a", 2), False),
+    ],
+)
+def test_update_precedence(one: MemberUpdate, than: MemberUpdate, expected: bool) -> None:
+    assert newer(one, than) is expected
+
+
+@given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
+def test_views_converge_regardless_of_update_order(received: list[MemberUpdate], rng: object) -> None:
+    # The death of an unknown node is ignored, so make every node known first.
+    all_nodes = [alive(name) for name in NAMES]
+    views = []
+    for _ in range(3):
+        view = MemberList()
+        for update in [*all_nodes, *received, *received]:
+            view.put(update, 0.0)
+        views.append(view)
+        rng.shuffle(received)  # type: ignore[attr-defined]
+    assert len({view.digest for view in views}) == 1
+    assert len({view.sums() for view in views}) == 1
+    assert len({tuple(sorted(view.names())) for view in views}) == 1
+    assert {view.size for view in views} == {len(list(views[0].names()))}
+
+
+@given(st.lists(updates, max_size=20))
+def test_settling_does_not_change_view(received: list[MemberUpdate]) -> None:
+    view = MemberList()
+    for update in received:
+        view.put(update, 0.0)
+    before = sorted(view.names()), view.digest, view.sums(), {n: view.successors(n, 3) for n in view.names()}
+    view.forget(1.0)
+    view.settle(100.0, 5.0)
+    assert before == (sorted(view.names()), view.digest, view.sums(), {n: view.successors(n, 3) for n in view.names()})
+    for update in received:  # Earlier updates are still reflected, unless the node has been forgotten.
+        held = view.get(update.name)
+        assert held is None or held.rank >= update.rank or not held.present or update.present is False
+
+
+def test_equal_views_share_one_roster() -> None:
+    one, two = MemberList(), MemberList()
+    for view in (one, two):
+        for name in NAMES:
+            view.put(alive(name), 0.0)
+        view.settle(10.0, 5.0)
+    assert one._roster is two._roster
+
+
+def test_observer_assignment_is_same_for_settled_and_unsettled_views() -> None:
+    names = [f"n{i}" for i in range(40)]
+    incremental, settled = MemberList(), MemberList()
+    for name in names:
+        incremental.put(alive(name), 0.0)
+        settled.put(alive(name), 0.0)
+    settled.settle(10.0, 5.0)
+    settled.put(with_state(alive("n7"), State.DEAD, "n1"), 20.0)
+    incremental.put(with_state(alive("n7"), State.DEAD, "n1"), 20.0)
+    for view in (incremental, settled):
+        watched = {name: view.successors(name, 5) for name in view.names()}
+        watchers = {name: view.predecessors(name, 5) for name in view.names()}
+        assert all(name in watchers[other] for name, others in watched.items() for other in others)
+        assert all(name in watched[other] for name, others in watchers.items() for other in others)
+        assert all("n7" not in others for others in watched.values())
+    assert {n: incremental.successors(n, 5) for n in incremental.names()} == {
+        n: settled.successors(n, 5) for n in settled.names()
+    }
+
+
+def test_update_is_retransmitted_bounded_number_of_times() -> None:
+    queue = BroadcastQueue(6)
+    queue.enqueue(alive("a"))
+    sent = [queue.take(1000, 100) for _ in range(100)]
+    assert sum(map(len, sent)) == 6 * 3  # log10(101) rounded up
+    assert len(queue) == 0
+
+
+def test_least_sent_and_latest_updates_are_sent_first() -> None:
+    queue = BroadcastQueue(6)
+    queue.enqueue(alive("a"))
+    assert queue.take(1000, 10) == (alive("a"),)
+    queue.enqueue(alive("b"))
+    queue.enqueue(alive("c"))
+    assert queue.take(2 * alive("a").size, 10) == (alive("b"), alive("c"))
+    assert queue.take(alive("a").size, 10) == (alive("c"),)
+
+
+def test_newer_update_replaces_queued_update_for_same_member() -> None:
+    queue = BroadcastQueue(6)
+    queue.enqueue(alive("a"))
+    queue.enqueue(with_state(alive("a"), State.SUSPECT, "b"))
+    assert queue.take(1000, 10) == (with_state(alive("a"), State.SUSPECT, "b"),)
+
+
+@given(st.lists(st.sampled_from(NAMES), max_size=30), st.integers(0, 400))
+def test_broadcast_queue_respects_size_limit(names: list[str], max_bytes: int) -> None:
+    queue = BroadcastQueue(2)
+    for name in names:
+        queue.enqueue(alive(name))
+        taken = queue.take(max_bytes, 10, first=alive("first"))
+        assert sum(r.size for r in taken) <= max_bytes
+        assert len({r.name for r in taken}) == len(taken)
+
+
+def test_suspicion_timeout_shrinks_with_confirmations() -> None:
+    suspicion = suspect(TRAIN, 1000, "a", now=10.0)
+    times = [suspicion.deadline]
+    for name in ("a", "b", "c", "d"):
+        suspicion.confirmed(name)
+        times.append(suspicion.deadline)
+    least = 10.0 + 4 * 3 * 0.5
+    assert times[0] == 10.0 + 6 * 4 * 3 * 0.5
+    assert times[1] == times[0]  # A second confirmation from the same node does not count.
+    assert times == sorted(times, reverse=True)
+    assert times[3] == least
+    assert times[4] == least
+
+
+def test_suspicion_timeout_is_minimal_when_no_node_can_confirm() -> None:
+    assert suspect(TRAIN, 3, "a", now=0.0).deadline == 4 * 0.5
+
+
+def test_suspicion_timeout_is_extended_by_local_pause() -> None:
+    suspicion = suspect(FAST, 10, "a", now=0.0)
+    before = suspicion.deadline
+    suspicion.extend(3.0)
+    assert suspicion.deadline == before + 3.0
+
+
+def test_local_health_scales_timeouts_within_bounds() -> None:
+    health = LocalHealth(8)
+    assert health.scaled(0.5) == 0.5
+    for _ in range(20):
+        health.degrade()
+    assert health.scaled(0.5) == 4.0
+    for _ in itertools.repeat(None, 20):
+        health.improve()
+    assert health.score == 0

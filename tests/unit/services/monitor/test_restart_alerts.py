@@ -1,0 +1,286 @@
+"""Tests for the alerts of restart mode, and for how the status and the final line report checks of resumes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from reknit.cli import status_lines
+from reknit.events import (
+    AgentJoined,
+    Alert,
+    FaultKind,
+    FaultOutcome,
+    HistoryChanged,
+    HistoryRequest,
+    JobFinished,
+    JobSubmitted,
+    LoggedValue,
+    LossSpike,
+    LossSpikesChanged,
+    Member,
+    MilestoneReached,
+    NodeHeartbeat,
+    NodeProgress,
+    NodeReady,
+    NodeUnhealthy,
+    NumericalFault,
+    NumericalFaultReported,
+    ResumeChecked,
+    Stall,
+    StepRanges,
+    WorkerFailed,
+    WorkerHeartbeat,
+    WorkerStarted,
+    WorldChanged,
+)
+from reknit.job.status.json_report import report
+from reknit.job.status.nodes import nodes
+from reknit.launcher.outcome import Failures, RunSummary, final_summary
+from reknit.services.monitor.decide import decide
+from reknit.services.monitor.rules.failures import RECOVERED_AFTER
+from reknit.services.monitor.state import View
+from support.services.reducer_harness import ReducerHarness
+from support.services.watched import fresh
+
+
+class Job(ReducerHarness[View]):
+    """The monitor's view of a job with two ranks on one node."""
+
+    def __init__(self, **spec: Any) -> None:
+        super().__init__(decide, fresh())
+        self.generation = self.incarnation = 0
+        self.publish(JobSubmitted(run="r", script="train.py", **{"mode": "restart"} | spec))
+        self.start()
+
+    def change(self, **fields: Any) -> None:
+        self.generation += 1
+        self.publish(WorldChanged(generation=self.generation, run="r", mode="restart", reason="", **fields))
+
+    def start(self, **fields: Any) -> None:
+        self.incarnation += 1
+        members = tuple(
+            Member(worker=f"a-{i}", incarnation=self.incarnation, node="a", pid=1, address="h:1") for i in range(2)
+        )
+        self.publish(*(WorkerStarted(m.worker, m.incarnation, "a", 1) for m in members))
+        self.change(status="running", members=members, **fields)
+
+    def check(self, verdict: Any, step: int = 40, *, test: bool = False) -> None:
+        self.publish(ResumeChecked("r", self.generation, step, verdict, "the details", test, compared_steps=24))
+
+    def raised(self, name: str) -> list[Alert]:
+        return [alert for alert in self.events(Alert) if (alert.alert, alert.state) == (name, "raised")]
+
+    def complete(self) -> tuple[str, str]:
+        """End the run, and return the text and the color of the launcher's line about its outcome."""
+        self.publish(JobFinished(run="r", outcome="completed"))
+        return final_summary(RunSummary("completed", "", 0.0, self.state.status, Failures()))[0]
+
+
+@pytest.mark.parametrize(
+    ("has_checkpoint", "advice"), [(True, "--rollback-to 80`"), (False, "no checkpoint"), (None, "up to step 80")]
+)
+def test_each_loss_spike_raises_an_alert_until_it_is_rolled_back(has_checkpoint: bool | None, advice: str) -> None:
+    job = Job()
+    spikes = tuple(LossSpike(step, 90.0, 1.0, 80, 1.0, has_checkpoint=has_checkpoint) for step in (100, 400))
+    job.publish(LossSpikesChanged("r", spikes[:1]), LossSpikesChanged("r", spikes))
+    assert [advice in alert.suggestion for alert in job.raised("loss-spike")] == [True, True]
+    job.publish(MilestoneReached("r", job.generation, "restore", 200))
+    assert list(job.state.status.alerts) == [("loss-spike", "step-100")]
+
+
+def test_each_failure_raises_one_alert() -> None:
+    job = Job()
+    for rank in range(2):
+        job.change(status="paused", members=())
+        job.publish(WorkerFailed(f"a-{rank}", job.incarnation, "killed", "", rank=rank))
+        job.start(removed=(f"a-{rank}",))
+        job.tick(RECOVERED_AFTER + 1)
+    assert [alert.subject for alert in job.raised("worker-failed")] == ["a-0", "a-1"]
+
+
+def test_planned_restart_does_not_raise_the_alert_of_an_earlier_failure() -> None:
+    job = Job()
+    job.publish(WorkerFailed("a-0", job.incarnation, "killed", "", rank=0))
+    job.start(removed=("a-0",))
+    job.tick(3 * RECOVERED_AFTER)
+    job.start(removed=("a-0", "a-1"), planned=True)
+    job.tick(RECOVERED_AFTER / 2)
+    assert len(job.raised("worker-failed")) == 1
+
+
+def test_ranks_that_have_waited_for_a_node_have_not_missed_heartbeats() -> None:
+    job = Job()
+    job.change(status="paused", members=())
+    members = tuple(Member(worker=f"a-{i}", incarnation=2, node="a", pid=1, address="h:1") for i in range(2))
+    job.publish(*(WorkerStarted(member.worker, 2, "a", 1) for member in members))
+    for second in range(65):
+        if second == 60:
+            job.change(status="running", members=members)
+        job.heartbeat(NodeHeartbeat(node="a"))
+        job.tick(1.0)
+    assert not job.raised("heartbeats-missed")
+
+
+@pytest.mark.parametrize(("explicit", "alerts"), [(True, 1), (False, 0)])
+def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, alerts: int) -> None:
+    job = Job(stop_on_repeat=not explicit)
+    job.start(restarts=90)
+    assert len(job.raised("restart-budget-low")) == alerts
+
+
+@pytest.mark.parametrize(("stuck_after", "advice"), [(0, "set --stuck-after"), (90, "waited for 90 s")])
+def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(stuck_after: float, advice: str) -> None:
+    job = Job(stuck_after=stuck_after)
+    stalls = (Stall(seconds=40, collective="all_reduce"), Stall(seconds=40))
+    ranks = tuple(WorkerHeartbeat(f"a-{i}", 1, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls))
+    for _ in range(4):
+        job.heartbeat(NodeHeartbeat(node="a", ranks=ranks))
+        job.tick(0.25)
+    (alert,) = job.raised("no-progress")
+    assert advice in alert.suggestion
+
+
+def test_resume_that_differs_remains_visible_after_a_verified_resume_and_completion() -> None:
+    job = Job()
+    job.check("differs")
+    job.start()
+    job.check("verified", 80)
+    text, color = job.complete()
+    assert (text.partition("; ")[2], color) == ("resume differs after step 40: the details", "red")
+    assert [alert.severity for alert in job.raised("resume-differs")] == ["critical"]
+    for view in (job.state, job.replayed(fresh())):
+        found = report(view.status)
+        assert found["resume"]["mismatch"]["step"] == 40
+        assert [alert["alert"] for alert in found["alerts"]] == ["resume-differs"]
+        assert dict(status_lines.summary_lines(found))["resume"] == "differs after step 40: the details"
+
+
+@pytest.mark.parametrize("verdict", ["verified", "nondeterministic"])
+def test_other_verdicts_are_not_reported_without_a_test(verdict: str) -> None:
+    job = Job()
+    job.check(verdict)
+    text, color = job.complete()
+    assert ("resume" in text, color, job.events(Alert)) == (False, "green", [])
+
+
+@pytest.mark.parametrize(
+    ("verdict", "color"), [("verified", "green"), ("nondeterministic", "yellow"), ("differs", "red")]
+)
+def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
+    job = Job(test_resume=True)
+    job.check(verdict, test=True)
+    job.check("verified", 80)
+    line = job.complete()
+    detail = " (24 compared steps)" if verdict == "verified" else ": the details"
+    assert (line[0].split("; ")[1], line[1]) == (f"resume test: {verdict} after step 40{detail}", color)
+    assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
+    assert bool(job.raised("resume-differs")) == (verdict == "differs")
+
+
+def test_summary_states_what_the_tests_do_not_cover() -> None:
+    job = Job(test_resume=True, test_resume_at=40)
+    job.check("nondeterministic", 13, test=True)
+    job.check("verified", 40, test=True)
+    job.check("not compared", 80)
+    text, color = job.complete()
+    assert text.endswith("later epochs, or state that first changes after step 40; resume not compared after step 80")
+    assert color == "yellow"
+
+
+@pytest.mark.parametrize("mode", ["restart", "ring"])
+def test_missing_verdict_of_a_test_is_reported_when_the_run_has_ended(mode: str) -> None:
+    job = Job(test_resume=True, mode=mode)
+    assert report(job.state.status)["resume"]["summary"] == []
+    assert "resume not tested" in job.complete()[0]
+
+
+def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_ready() -> None:
+    job = Job()
+    job.publish(AgentJoined(node="b", run="r", host="b", pid=1, nproc=2))
+    job.publish(NodeUnhealthy(node="b", run="r", error="exited with code 3", output="GPU 5 is lost"))
+    job.tick()
+    (alert,) = (alert for alert in job.events(Alert) if alert.alert == "node-quarantined")
+    assert (alert.subject, alert.details) == ("b", "GPU 5 is lost")
+    assert nodes(job.state.status)[-1]["state"] == "quarantined"
+    job.publish(NodeReady(node="b", run="r", members=(), checked=1))
+    job.tick()
+    assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == ["raised", "cleared"]
+    assert nodes(job.state.status)[-1]["state"] == "up"
+
+
+def test_unresponsive_node_raises_one_alert_and_its_time_counts_from_its_arrival() -> None:
+    job = Job()
+    job.change(status="paused")
+    for second in range(80):
+        if second == 60:
+            job.publish(AgentJoined(node="a", run="r", host="a", pid=1, nproc=2))
+            job.start()
+        if second == 70:
+            assert not job.raised("heartbeats-missed")
+        job.heartbeat(NodeHeartbeat(node="b"))
+        job.tick(1.0)
+    assert [alert.subject for alert in job.raised("heartbeats-missed")] == ["a"]
+
+
+def test_status_shows_the_next_attempt() -> None:
+    job = Job()
+    job.change(status="paused", retry_at=1e9)
+    found = report(job.state.status)
+    assert found["world"]["retry_at"] == 1e9
+    assert "the next attempt starts at 01:46:40 UTC" in dict(status_lines.summary_lines(found))["state"]
+
+
+def test_unattributed_failure_names_no_worker() -> None:
+    job = Job()
+    job.publish(WorkerFailed("a-0", job.incarnation, "a collective timed out", "", rank=0, unattributed=True))
+    job.tick(1.0)
+    assert [alert.subject for alert in job.raised("worker-failed")] == [job.state.job]
+    failure = report(job.state.status)["failure"]
+    assert (failure["worker"], failure["rank"]) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcome", "node", "expected"),
+    [
+        ("non-finite", "transient", None, ("transient-fault", "warning")),
+        ("non-finite", "ignored", None, ("non-finite-values", "critical")),
+        ("replicas-differ", "transient", "a", ("transient-fault", "warning")),
+        ("replicas-differ", "recurred", None, ("worker-diverged", "warning")),
+        ("replicas-differ", "recurred", "a", ("worker-diverged", "critical")),
+    ],
+)
+def test_numerical_fault_raises_one_alert(
+    kind: FaultKind, outcome: FaultOutcome, node: str | None, expected: tuple[str, str]
+) -> None:
+    job = Job()
+    fault = NumericalFault(kind, 121, 100, "model.bias", node=node)
+    for reported in ("detected", outcome):
+        job.publish(*[NumericalFaultReported("r", job.generation, reported, fault)] * 2)
+        job.tick(1.0)
+        job.start(planned=True)
+    (alert,) = (alert for alert in job.events(Alert) if alert.state == "raised")
+    assert (alert.alert, alert.severity, alert.subject) == (*expected, node or job.state.job)
+    assert "after step 121" in dict(status_lines.summary_lines(report(job.state.status)))["numerics"]
+    assert "(1 rollback)" in job.complete()[0]
+
+
+@pytest.mark.parametrize(("bad_steps", "alerts"), [(1, 0), (6, 1)])
+def test_logged_loss_raises_an_alert_when_it_stays_non_finite(bad_steps: int, alerts: int) -> None:
+    job = Job()
+    ranks = (WorkerHeartbeat("a-0", job.incarnation, 0, 0, 0),)
+    for step in range(8):
+        loss = LoggedValue(float("nan") if step < bad_steps else 1.0, step)
+        job.heartbeat(NodeHeartbeat(node="a", ranks=ranks, progress=NodeProgress(step, metrics={"loss": loss})))
+        job.tick(1.0)
+    assert len(job.raised("non-finite-values")) == alerts
+
+
+def test_rollback_by_an_operator_clears_the_alert_of_a_later_nan() -> None:
+    job = Job()
+    job.publish(NumericalFaultReported("r", job.generation, "ignored", NumericalFault("non-finite", 121, 100, "bias")))
+    job.tick(1.0)
+    job.publish(HistoryChanged("r", job.generation, HistoryRequest("id", rollback_to=80), StepRanges(), 130))
+    job.tick(1.0)
+    assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]

@@ -1,0 +1,143 @@
+"""Tests for when an exiting agent saves the latest snapshot, and for the division of the grace period."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import replace
+
+import pytest
+
+from reknit.events import (
+    CheckpointCommitted,
+    DrainRequested,
+    Event,
+    JobFinished,
+    JobStopRequested,
+    ResumeChecked,
+    WorldChanged,
+)
+from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.worker.agent.decision.saving import SAVE_TIMEOUT
+from reknit.worker.agent.decision.state import End, Kill, SaveEnded, SaveSnapshot, Signaled, SnapshotsChanged
+from reknit.worker.state.snapshots.parts import Copy, Part, assign_writers
+from support.worker.nodes import Node
+
+COMPLETED = JobFinished(run="run", outcome="completed")
+FAILED = JobFinished(run="run", outcome="failed", root_worker="w0-0")
+
+
+def node_with_snapshot(*, has_ranks: bool) -> Node:
+    node = Node(begin=False)
+    node.state = replace(node.state, training_mode="restart", grace=30)
+    node.joined()
+    node.fork()
+    if has_ranks:
+        records = tuple(replace(record, rank=rank) for rank, record in enumerate(node.state.records))
+        node.state = replace(node.state, records=records, attempt=1)
+    node.feed(SnapshotsChanged(node.now))
+    return node
+
+
+def terminate(node: Node) -> Node:
+    node.feed(Signaled(signal.SIGTERM, node.now))
+    return node
+
+
+def exit_all(node: Node) -> None:
+    node.exit(0, -signal.SIGTERM)
+    node.exit(1, -signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [JobStopRequested(), DrainRequested(target="w0"), JobFinished(run="run", outcome="failed"), FAILED, COMPLETED],
+)
+def test_agent_without_ranks_saves_at_once_and_exits_afterward(event: Event) -> None:
+    node = node_with_snapshot(has_ranks=False)
+    node.receive(event)
+    exit_all(node)
+    assert (node.all(SaveSnapshot), node.all(End)) == ([SaveSnapshot(after_failure=event is FAILED)], [])
+    node.feed(SaveEnded(node.now))
+    assert node.all(End)
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [JobStopRequested(at_once=True)],
+        [WorldChanged(run="run", generation=2, mode="restart", status="running", members=()), COMPLETED],
+        [ResumeChecked(run="run", generation=1, step=5, verdict="differs", detail=""), FAILED],
+    ],
+)
+def test_agent_exits_without_saving_an_unwanted_snapshot(events: list[Event]) -> None:
+    node = node_with_snapshot(has_ranks=False)
+    for event in events:
+        node.receive(event)
+    exit_all(node)
+    assert node.all(End)
+    assert not node.all(SaveSnapshot)
+
+
+@pytest.mark.parametrize(("seconds", "delay"), [(0, 5), (1, 5), (12, 13), (20, 3), (29, 2.5), (60, 5)])
+def test_agent_waits_for_the_step_and_then_saves_without_killing_ranks(seconds: float, delay: float) -> None:
+    node = node_with_snapshot(has_ranks=True)
+    node.receive(CheckpointCommitted(checkpoint="c", step=1, path="", bytes=1, seconds=seconds))
+    terminate(node).tick(delay - 0.5)
+    assert not node.all(SaveSnapshot)
+    node.tick(0.5)
+    node.feed(SaveEnded(node.now))
+    node.tick(29 - delay)
+    assert (len(node.all(SaveSnapshot)), node.all(Kill)) == (1, [])
+
+
+def test_agent_leaves_saving_to_the_ranks_until_they_die() -> None:
+    node = terminate(node_with_snapshot(has_ranks=True))
+    node.feed(SnapshotsChanged(node.now, ranks_are_saving=True))
+    node.tick(20)
+    assert not node.all(SaveSnapshot)
+    exit_all(node)
+    assert node.all(SaveSnapshot)
+
+
+def test_step_that_ends_during_a_save_is_saved_next() -> None:
+    node = terminate(node_with_snapshot(has_ranks=True))
+    node.tick(6)
+    node.feed(SnapshotsChanged(node.now))
+    assert len(node.all(SaveSnapshot)) == 1
+    assert node.feed(SaveEnded(node.now)) == [SaveSnapshot()]
+
+
+@pytest.mark.parametrize(
+    ("failed", "signaled", "limit"), [(False, True, 30), (True, True, 30), (True, False, SAVE_TIMEOUT)]
+)
+def test_save_that_hangs_is_abandoned(failed: bool, signaled: bool, limit: float) -> None:
+    node = node_with_snapshot(has_ranks=False)
+    if failed:
+        node.receive(FAILED)
+    if signaled:
+        terminate(node)
+    exit_all(node)
+    node.tick(limit - 1)
+    assert not node.all(End)
+    node.tick(1)
+    assert node.all(End)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "elapsed", "timeout"),
+    [(8, 1, 20), (20, 3, 0), (20, 18, 5), (40, 20, None), (None, 8, 2), (None, 35, None), (1, 35, None)],
+)
+def test_periodic_checkpoint_gives_way_when_only_one_fits(
+    seconds: float | None, elapsed: float, timeout: float | None
+) -> None:
+    assert pending_checkpoint_timeout(30, seconds, elapsed) == timeout
+
+
+def test_parts_of_a_lost_node_are_written_from_their_replicas() -> None:
+    held = {"a": (0, 1, 4, 5), "c": (2, 3, 4, 5)}
+    copies = [
+        Copy(part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1)
+        for node, ranks in held.items()
+        for rank in ranks
+    ]
+    assert assign_writers(copies) == dict(enumerate("aaccac"))

@@ -1,0 +1,63 @@
+"""Tests for selecting the transport, and for the errors about unusable transports."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from reknit._utils.errors import UsageError
+from reknit.config.resolve import resolve
+from reknit.worker.reduction.flat_layout import Section, Shape
+from reknit.worker.ring.collective.transport import TcpTransport, TransportChoice
+
+CPU_TENSORS = [torch.zeros(1)]
+
+
+def test_transport_setting_is_validated(tmp_path: Path) -> None:
+    assert resolve({}, {}, tmp_path).job.transport == "tcp"
+    assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).job.transport == "nccl"
+    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl.*gloo, not 'mpi'"):
+        resolve({"transport": "mpi"}, {}, tmp_path)
+
+
+def test_unknown_transport_error_lists_valid_ones() -> None:
+    """This is the error that a script gets when it runs without the launcher."""
+    with pytest.raises(UsageError, match="unknown transport 'mpi'") as caught:
+        TransportChoice("mpi", CPU_TENSORS)
+    assert "use tcp, or nccl for cuda tensors" in caught.value.hint
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="requires a machine without a GPU")
+def test_nccl_is_rejected_without_cuda() -> None:
+    with pytest.raises(UsageError, match="needs CUDA"):
+        TransportChoice("nccl", CPU_TENSORS)
+
+
+@pytest.mark.parametrize(
+    ("tensors", "words"),
+    [([], "none"), (CPU_TENSORS, "cpu"), ([torch.zeros(1), torch.zeros(1, device="meta")], "cpu, meta")],
+)
+def test_nccl_requires_parameters_on_one_gpu(
+    monkeypatch: pytest.MonkeyPatch, tensors: list[torch.Tensor], words: str
+) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setattr("reknit._compat.torch_internals.missing_nccl_apis", list)
+    with pytest.raises(UsageError, match=f"all parameters on one cuda device, but they are on {words}"):
+        TransportChoice("nccl", tensors)
+
+
+def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
+    with pytest.raises(UsageError, match="has no NCCL"):
+        TransportChoice("nccl", CPU_TENSORS)
+
+
+def test_tcp_transport_keeps_buffer_shape() -> None:
+    choice, shape = TransportChoice("tcp", CPU_TENSORS), Shape((Section("f4", 0, 40),))
+    assert choice.buffer_shape(shape) is shape
+    assert isinstance(choice.create(lambda: False), TcpTransport)

@@ -1,0 +1,43 @@
+"""Tests that weights, gradients and optimizer state keep the same memory format, which fused optimizers require."""
+
+from __future__ import annotations
+
+import torch
+
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.replica.tracked import Tracked
+from support.worker.hooked_model import collect
+from support.worker.sent_state import send
+
+
+def built() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    torch.manual_seed(0)
+    model = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+    return model, torch.optim.AdamW(model.parameters(), 0.1, fused=True)
+
+
+def backward(model: torch.nn.Module) -> None:
+    model.zero_grad()
+    model(torch.linspace(-1, 2, 48).view(1, 3, 4, 4)).sin().sum().backward()
+
+
+def test_step_through_flat_buffer_matches_plain_step() -> None:
+    (plain, plain_optimizer), (model, optimizer) = built(), built()
+    flat = FlatLayout(Tracked(model=model))
+    backward(plain)
+    backward(model)
+    flat.apply(collect(flat).buffer, samples=4, micro_batch=4, used=1)
+    plain_optimizer.step()
+    optimizer.step()
+    assert torch.equal(model.weight, plain.weight)
+
+
+def test_receiver_of_state_steps_identically_to_source() -> None:
+    both = built(), built()
+    backward(both[0][0])
+    both[0][1].step()
+    send(*(Tracked(model=model, optimizer=optimizer) for model, optimizer in both))
+    for model, optimizer in both:
+        backward(model)
+        optimizer.step()
+    assert torch.equal(both[0][0].weight, both[1][0].weight)

@@ -1,0 +1,203 @@
+"""Tests that optimizers, schedulers and scalers continue bitwise identically after a state transfer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+from reknit._utils.errors import StateError
+from reknit.worker.ring.replica.serialization import digest, load
+from reknit.worker.ring.replica.tracked import Tracked
+from support.worker.sent_state import flat, send, small, train, two_groups
+
+OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
+    "sgd": lambda m: torch.optim.SGD(m.parameters(), lr=0.1),
+    "momentum": lambda m: torch.optim.SGD(m.parameters(), lr=0.1, momentum=0.9, nesterov=True),
+    "adamw-2-groups": two_groups,
+    "adamw-amsgrad": lambda m: two_groups(m, amsgrad=True),
+    "adamw-foreach": lambda m: two_groups(m, foreach=True),
+    "adam-tensor-lr": lambda m: torch.optim.Adam(m.parameters(), lr=torch.tensor(0.01)),
+    "lbfgs": lambda m: torch.optim.LBFGS(m.parameters(), lr=0.5, max_iter=3, history_size=4),
+    "rmsprop": lambda m: torch.optim.RMSprop(m.parameters(), lr=0.01, momentum=0.5, centered=True),
+    "adagrad": lambda m: torch.optim.Adagrad(m.parameters(), lr=0.01),
+    "adadelta": lambda m: torch.optim.Adadelta(m.parameters()),
+    "adamax": lambda m: torch.optim.Adamax(m.parameters()),
+    "nadam": lambda m: torch.optim.NAdam(m.parameters()),
+    "radam": lambda m: torch.optim.RAdam(m.parameters()),
+    "asgd": lambda m: torch.optim.ASGD(m.parameters()),
+    "rprop": lambda m: torch.optim.Rprop(m.parameters()),
+    "adafactor": lambda m: torch.optim.Adafactor(m.parameters()),
+}
+
+
+@pytest.mark.parametrize("receiver_steps", [0, 3], ids=["fresh", "used"])
+@pytest.mark.parametrize("steps", [0, 1, 10])
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.slow
+def test_training_continues_identically_after_transfer(name: str, steps: int, receiver_steps: int) -> None:
+    donor, receiver = small(1), small(2)
+    theirs, ours = OPTIMIZERS[name](donor), OPTIMIZERS[name](receiver)
+    train(donor, theirs, steps)
+    train(receiver, ours, receiver_steps, seed=5)
+    a, b = Tracked(model=donor, optimizer=theirs), Tracked(model=receiver, optimizer=ours)
+    untouched = flat(a)
+    assert digest(a) != digest(b)
+    send(a, b)
+    assert digest(a) == digest(b)
+    assert flat(a) == untouched
+    assert flat(b) == untouched
+    for _ in range(2):
+        train(donor, theirs, 2, seed=9)
+        train(receiver, ours, 2, seed=9)
+        assert flat(a)[1] == flat(b)[1]
+        assert digest(a) == digest(b)
+
+
+def test_parameter_group_options_are_transferred() -> None:
+    donor, receiver = small(1), small(1)
+    theirs, ours = two_groups(donor), two_groups(receiver)
+    theirs.param_groups[0].update(lr=0.3, weight_decay=0.7, betas=(0.1, 0.2))
+    send(Tracked(m=donor, o=theirs), Tracked(m=receiver, o=ours))
+    assert ours.state_dict()["param_groups"] == theirs.state_dict()["param_groups"]
+
+
+def test_fp32_state_of_half_precision_parameters_is_preserved() -> None:
+    def build(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
+        torch.manual_seed(seed)
+        model = nn.Linear(4, 4).bfloat16()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for parameter in model.parameters():
+            optimizer.state[parameter] = {"master": torch.randn(parameter.shape), "count": 3}
+        return model, optimizer
+
+    (donor, theirs), (receiver, ours) = build(1), build(2)
+    send(Tracked(m=donor, o=theirs), Tracked(m=receiver, o=ours))
+    for a, b in zip(donor.parameters(), receiver.parameters(), strict=True):
+        assert ours.state[b]["master"].dtype == torch.float32
+        assert torch.equal(ours.state[b]["master"], theirs.state[a]["master"])
+
+
+def test_loaded_optimizer_state_does_not_alias_source_memory() -> None:
+    donor, receiver = small(1), small(2)
+    theirs, ours = two_groups(donor), two_groups(receiver)
+    train(donor, theirs, 2)
+    a, b = Tracked(m=donor, o=theirs), Tracked(m=receiver, o=ours)
+    layout, data = flat(a)
+    memory = bytearray(data)
+    load(b, layout, memory)
+    memory[:] = bytes(len(memory))
+    assert digest(a) == digest(b)
+
+
+def test_optimizer_with_different_groups_is_rejected() -> None:
+    donor, receiver = small(1), small(2)
+    with pytest.raises(StateError, match="failed to restore o"):
+        send(
+            Tracked(m=donor, o=two_groups(donor)),
+            Tracked(m=receiver, o=torch.optim.AdamW(receiver.parameters())),
+        )
+
+
+SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
+    "step": lambda o: lr_scheduler.StepLR(o, 2),
+    "multistep": lambda o: lr_scheduler.MultiStepLR(o, [1, 3, 3]),
+    "lambda": lambda o: lr_scheduler.LambdaLR(o, lambda epoch: 0.9**epoch),
+    "multiplicative": lambda o: lr_scheduler.MultiplicativeLR(o, lambda epoch: 0.9),
+    "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, 10),
+    "restarts": lambda o: lr_scheduler.CosineAnnealingWarmRestarts(o, 3),
+    "onecycle": lambda o: lr_scheduler.OneCycleLR(o, 0.1, total_steps=40),
+    "cyclic": lambda o: lr_scheduler.CyclicLR(o, 0.01, 0.1, cycle_momentum=False),
+    "linear": lr_scheduler.LinearLR,
+    "polynomial": lr_scheduler.PolynomialLR,
+    "exponential": lambda o: lr_scheduler.ExponentialLR(o, 0.9),
+    "sequential": lambda o: lr_scheduler.SequentialLR(
+        o, [lr_scheduler.LinearLR(o), lr_scheduler.StepLR(o, 2)], milestones=[3]
+    ),
+    "chained": lambda o: lr_scheduler.ChainedScheduler([lr_scheduler.StepLR(o, 2), lr_scheduler.StepLR(o, 3)]),
+    "swa": lambda o: torch.optim.swa_utils.SWALR(o, swa_lr=0.05),
+}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_schedulers_continue_identically_after_transfer(name: str) -> None:
+    donor, receiver = small(1), small(2)
+    theirs, ours = two_groups(donor), two_groups(receiver)
+    their_schedule, our_schedule = SCHEDULERS[name](theirs), SCHEDULERS[name](ours)
+    train(donor, theirs, 4, their_schedule)
+    a = Tracked(m=donor, o=theirs, s=their_schedule)
+    b = Tracked(m=receiver, o=ours, s=our_schedule)
+    send(a, b)
+    for _ in range(5):
+        train(donor, theirs, 1, their_schedule)
+        train(receiver, ours, 1, our_schedule)
+        assert [g["lr"] for g in theirs.param_groups] == [g["lr"] for g in ours.param_groups]
+        assert flat(a)[1] == flat(b)[1]
+
+
+def test_plateau_scheduler_and_scaler_are_transferred() -> None:
+    donor, receiver = small(1), small(1)
+    theirs, ours = two_groups(donor), two_groups(receiver)
+    plateau, other = lr_scheduler.ReduceLROnPlateau(theirs, patience=1), lr_scheduler.ReduceLROnPlateau(ours)
+    for loss in (3.0, 2.0, 2.5, 2.5, 2.5):
+        plateau.step(loss)
+    scaler, other_scaler = torch.amp.GradScaler("cpu", init_scale=512.0), torch.amp.GradScaler("cpu")
+    disabled = torch.amp.GradScaler("cpu", enabled=False)
+    send(
+        Tracked(m=donor, o=theirs, p=plateau, g=scaler, d=disabled),
+        Tracked(m=receiver, o=ours, p=other, g=other_scaler, d=disabled),
+    )
+    assert other.state_dict() == plateau.state_dict()
+    assert other_scaler.get_scale() == 512.0
+
+
+def test_averaged_model_is_transferred() -> None:
+    def build(seed: int) -> tuple[nn.Module, torch.optim.swa_utils.AveragedModel]:
+        model = small(seed)
+        return model, torch.optim.swa_utils.AveragedModel(
+            model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.9), use_buffers=True
+        )
+
+    (donor, theirs), (receiver, ours) = build(1), build(2)
+    for i in range(4):
+        with torch.no_grad():
+            for parameter in donor.parameters():
+                parameter.add_(i)
+        theirs.update_parameters(donor)
+    a, b = Tracked(m=donor, ema=theirs), Tracked(m=receiver, ema=ours)
+    send(a, b)
+    theirs.update_parameters(donor)
+    ours.update_parameters(receiver)
+    assert digest(a) == digest(b)
+
+
+def with_parameter_order(seed: int, order: list[int]) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Create an optimizer with the given parameter order, as if it were built from a set."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(*(nn.Linear(3, 3, bias=False) for _ in range(4)))
+    parameters = list(model.parameters())
+    return model, torch.optim.AdamW([parameters[n] for n in order], lr=0.1)
+
+
+def test_moments_follow_parameters_regardless_of_optimizer_order() -> None:
+    made = [with_parameter_order(0, [2, 0, 3, 1]), with_parameter_order(1, [1, 3, 0, 2])]
+    tracked = [Tracked(model=model, optimizer=optimizer) for model, optimizer in made]
+    for one in tracked:
+        one.begin()
+    train(*made[0], 3)
+    send(*tracked)
+    for model, optimizer in made:
+        train(model, optimizer, 3)
+    assert digest(tracked[0]) == digest(tracked[1])
+
+
+def test_different_parameter_order_is_rejected_when_not_normalized() -> None:
+    donor, receiver = with_parameter_order(0, [2, 0, 3, 1]), with_parameter_order(1, [1, 3, 0, 2])
+    train(*donor, 3)
+    with pytest.raises(StateError, match=r"different order .*: found model\.1\.weight"):
+        send(*(Tracked(model=model, optimizer=optimizer) for model, optimizer in (donor, receiver)))

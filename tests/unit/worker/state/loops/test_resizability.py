@@ -1,0 +1,60 @@
+"""The rules by which a loop continues at another world size."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from typing import Any
+
+import pytest
+from tqdm import tqdm
+
+import reknit
+from reknit._utils.errors import UsageError
+from reknit.worker.state.loops.resizability import Transfer, choose_transfer, convert_count
+from reknit.worker.state.schedule import Measurements, ResizeWindow, allows_deferred_resize
+
+
+def transfer(iterable: object, resizable: Any = False, **facts: bool) -> Transfer:
+    defaults = {"is_redistributable": False, "has_dataset": False, "encloses_loops": False}
+    return choose_transfer(iterable, resizable, **(defaults | facts))
+
+
+def test_loops_over_steps_keep_their_count() -> None:
+    for steps in range(9), [1], itertools.count(), tqdm(range(9), disable=True), itertools.takewhile(bool, range(9)):
+        assert transfer(steps) is Transfer.COUNT
+
+
+def test_stream_keeps_the_size_unless_it_is_declared() -> None:
+    stream = (index for index in range(9))
+    assert transfer(stream) is Transfer.NONE
+    assert transfer(itertools.islice(stream, 3)) is Transfer.NONE
+    assert transfer(stream, resizable=True) is Transfer.STATE_DICT
+    assert transfer(stream, "approximate") is Transfer.ESTIMATE
+    assert transfer(stream, "approximate", is_redistributable=True) is Transfer.SAMPLES
+
+
+def test_enclosing_loop_keeps_the_size_only_when_it_reads_data() -> None:
+    assert transfer(object(), encloses_loops=True) is Transfer.COUNT
+    assert transfer(object(), resizable=True, encloses_loops=True, has_dataset=True) is Transfer.NONE
+
+
+def test_count_covers_the_same_fraction_of_the_epoch() -> None:
+    assert convert_count(30, lengths=(None, None), world_sizes=(2, 3)) == 20
+    assert convert_count(30, lengths=(50, 50), world_sizes=(2, 3)) == 30
+    assert convert_count(1, lengths=(None, None), world_sizes=(1, 4)) == 1
+
+
+@pytest.mark.parametrize("resizable", [True, "yes", 1])
+def test_invalid_declaration_is_rejected_without_the_launcher(resizable: Any) -> None:
+    with pytest.raises(UsageError, match="resizable"):
+        reknit.State().loop(iter([1]), resizable=resizable)
+
+
+@pytest.mark.parametrize(
+    "obstacle", [{"resize_window": ResizeWindow.LATER}, {"accumulating": 1}, {"postpone": 1}, {"resize_deferred": 0}]
+)
+def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, float]) -> None:
+    boundary = dataclasses.replace(Measurements(*[0.0] * 10), resize_window=ResizeWindow.NOW, resize_deferred=1)
+    assert allows_deferred_resize(boundary)
+    assert not allows_deferred_resize(dataclasses.replace(boundary, **obstacle))

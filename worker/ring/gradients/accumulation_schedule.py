@@ -1,0 +1,126 @@
+"""Pure functions that choose the number of gradient accumulation rounds, by a schedule or the gradient noise.
+
+The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is the batch size at
+which the noise in a gradient is as large as the true gradient. With smaller batches, noise dominates the gradient. Much
+larger batches give diminishing returns. The scale is estimated from the norms of the per-micro-batch gradients and the
+norm of their mean.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from reknit._utils.errors import UsageError
+
+SMOOTHING = 0.05
+"""The weight of the latest step in the moving averages. The estimate from a single step is very noisy."""
+MIN_STEPS_BETWEEN_CHANGES = 20
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class GradientNoise:
+    """Adapts the number of gradient accumulation rounds per step to the gradient noise scale, in powers of two.
+
+    Args:
+        largest: The maximum number of rounds per step. It must be a power of two and at least 2.
+
+    Raises:
+        UsageError: If ``largest`` is invalid.
+
+    Example::
+
+        for step in ring.steps(dataset, micro_batch=32, accumulate=reknit.GradientNoise(largest=8), lr_rule="sqrt"):
+            ...
+    """
+
+    largest: int
+
+    def __post_init__(self) -> None:
+        if self.largest < 2 or self.largest & (self.largest - 1):
+            raise UsageError(f"largest must be a power of two of at least 2, got {self.largest}", hint="use 2, 4, 8, …")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NoiseEstimate:
+    """The running estimate of the gradient noise."""
+
+    rounds: int = 1  # The number of rounds in the following steps.
+    # Unbiased estimates of the total variance of a micro-batch's gradient and of the squared norm of the true gradient.
+    # Both are smoothed in the same way, so their ratio needs no bias correction.
+    variance: float = 0.0
+    signal: float = 0.0
+    steps: int = 0  # The number of steps since `rounds` changed.
+
+    @property
+    def scale(self) -> float:
+        """The gradient noise scale, in micro-batches. It is infinite if the estimated true gradient norm is zero."""
+        if self.variance <= 0:
+            return 0.0
+        return self.variance / self.signal if self.signal > 0 else math.inf
+
+
+def parse_schedule(accumulate: Any) -> dict[int, int]:
+    """Convert the ``accumulate`` argument to a map from a starting index to the accumulation rounds per step.
+
+    The map is empty if the optimizer steps after every round.
+
+    Raises:
+        UsageError: If the argument is invalid.
+    """
+    if not isinstance(accumulate, int | Mapping):
+        raise UsageError(
+            f"invalid value for accumulate: {accumulate!r}",
+            hint="pass a number such as 4, a schedule such as {0: 1, 1000: 4}, or reknit.GradientNoise(largest=8)",
+        )
+    schedule = {0: accumulate} if isinstance(accumulate, int) else dict(accumulate)
+    for first, rounds in schedule.items():
+        if isinstance(first, bool) or not isinstance(first, int) or first < 0:
+            raise UsageError(
+                f"invalid step {first!r} in the accumulate schedule",
+                hint="use non-negative integers as keys; for example, {0: 1, 1000: 4} accumulates 4 rounds from step "
+                "1000 on",
+            )
+        if isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1:
+            raise UsageError(f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}")
+    return dict(sorted(schedule.items())) if schedule != {0: 1} else {}
+
+
+def rounds_at(schedule: Mapping[int, int], first: int) -> int:
+    """Return the number of gradient accumulation rounds of the optimizer step that starts at index ``first``."""
+    return next((rounds for start, rounds in sorted(schedule.items(), reverse=True) if start <= first), 1)
+
+
+def observe(noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int) -> NoiseEstimate:
+    """Update the gradient noise estimate after a step, and choose the next number of accumulation rounds.
+
+    The number doubles when the noise scale reaches the doubled size, and halves when the scale falls below half of the
+    current size. A constant noise scale therefore gives a constant size.
+
+    Args:
+        noise: The previous estimate.
+        each: The mean of the squared norms of the micro-batches' gradients.
+        mean: The squared norm of the mean gradient.
+        count: The number of micro-batches.
+        slots: The number of micro-batches per round.
+        largest: The maximum number of rounds per step.
+    """
+    if count < 2 or not (math.isfinite(each) and math.isfinite(mean)):
+        return noise  # The variance is undefined.
+    variance = (each - mean) * count / (count - 1)
+    updated = dataclasses.replace(
+        noise,
+        variance=noise.variance + SMOOTHING * (variance - noise.variance),
+        signal=noise.signal + SMOOTHING * (mean - variance / count - noise.signal),
+        steps=noise.steps + 1,
+    )
+    rounds, wanted = noise.rounds, updated.scale / slots
+    if updated.steps < MIN_STEPS_BETWEEN_CHANGES:
+        return updated
+    if wanted >= 2 * rounds <= largest:
+        return dataclasses.replace(updated, rounds=2 * rounds, steps=0)
+    if wanted < rounds / 2 and rounds > 1:
+        return dataclasses.replace(updated, rounds=rounds // 2, steps=0)
+    return updated

@@ -1,0 +1,168 @@
+"""Adds the gradients of a worker's micro-batches as it computes them, as far as the canonical order allows.
+
+The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is added on the host.
+No method waits for the device, so the sums are only complete after the caller has waited for the downloads.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+from collections.abc import Callable, Sequence
+
+import torch
+
+from reknit._utils.large_buffers import Buffer
+from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
+from reknit.worker.process.accelerator import HOST, Downloads
+from reknit.worker.reduction import flat_layout
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.runtime.buffer_pool import BufferPool
+
+from .flat_buffer import FlatLayout
+
+
+@dataclasses.dataclass(slots=True)
+class GradientBuffer:
+    """A flat buffer, and the memory on the model's device in which its gradients are added."""
+
+    host: Buffer | None  # None until it is needed, if the gradients have their own memory.
+    gradients: torch.Tensor  # The bytes of the gradient sections.
+    views: list[torch.Tensor]  # One view of them for each parameter, in the order of the layout.
+
+
+@dataclasses.dataclass(slots=True)
+class _Sum:
+    slots: range
+    buffer: GradientBuffer
+
+
+class SlotSums:
+    """The sums of the micro-batches that this worker has computed and not yet passed to the all-reduce.
+
+    Args:
+        flat: The layout of the flat buffers.
+        pool: Provides the flat buffers in host memory.
+        downloads: Copies the gradients to the host.
+        keep_on_device: Whether the transport reduces the gradients on the device, so that they are not downloaded.
+    """
+
+    def __init__(self, flat: FlatLayout, pool: BufferPool, downloads: Downloads, *, keep_on_device: bool) -> None:
+        self._flat = flat
+        self._pool = pool
+        self._downloads = downloads
+        self._keep_on_device = keep_on_device
+        self._sums: list[_Sum] = []  # In the order of their slots.
+        self._trailers: dict[int, Buffer] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._sums)
+
+    def allocate(self, shape: Shape) -> GradientBuffer:
+        """Return an uninitialized buffer with the current layout, of which ``shape`` is the transport's version."""
+        device = self._flat.device
+        if device == HOST and not self._keep_on_device:
+            views = self._flat.host_views(self._pool.take(shape))
+            self._flat.clear_padding(views.gradients)
+            return GradientBuffer(views.buffer, views.gradients, views.parameters)
+        host = self._pool.take(shape) if self._keep_on_device else None
+        gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=device)
+        return GradientBuffer(host, gradients, self._flat.views(gradients))
+
+    def release(self, buffer: GradientBuffer) -> None:
+        """Return a buffer that was not passed to the all-reduce."""
+        if buffer.host is not None:
+            self._pool.give(buffer.host)
+
+    def add(
+        self,
+        slot: int,
+        blocks: Blocks,
+        shape: Shape,
+        scale: float,
+        *,
+        into: GradientBuffer | None = None,
+        copied: Sequence[bool] = (),
+    ) -> Callable[[], bool]:
+        """Move the parameters' gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
+
+        Args:
+            slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called for it too.
+            into: The buffer into which some gradients were copied during the backward pass, if any.
+            copied: For each parameter, whether its gradient is in that buffer.
+
+        Returns:
+            A function that returns, after the downloads, whether the gradients were free of NaN and Inf.
+        """
+        sums, slots = self._sums, range(slot, slot + 1)
+        place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)  # A recovery can add earlier slots.
+        if into is None and place and blocks.can_merge(sums[place - 1].slots, slots):
+            place -= 1
+            self._flat.add_gradients(sums[place].buffer.views, scale)
+            sums[place].slots = range(sums[place].slots.start, slots.stop)
+        else:
+            for item in sums:
+                if not blocks.can_grow(item.slots):
+                    self._move_to_host(item, shape)
+            sums.insert(place, _Sum(slots, into or self.allocate(shape)))
+            self._flat.copy_gradients(sums[place].buffer.views, scale, copied)
+        is_finite = self._flat.check_finite(sums[place].buffer.gradients, self._downloads)
+        self._flat.drop_gradients()
+        if into is None and place and blocks.can_merge(sums[place - 1].slots, sums[place].slots):
+            total, block = sums[place - 1], sums.pop(place)
+            sections = self._flat.sections(total.buffer.gradients), self._flat.sections(block.buffer.gradients)
+            for left, right in zip(*sections, strict=True):
+                left.add_(right)
+            total.slots = range(total.slots.start, block.slots.stop)
+            self.release(block.buffer)
+        return is_finite
+
+    def _move_to_host(self, item: _Sum, shape: Shape) -> None:
+        """Start to download a complete sum and free its device memory, unless the all-reduce can read it in place."""
+        if item.buffer.host is None:
+            host = self._pool.take(shape)
+            gradients = torch.from_numpy(host[: shape.gradient_bytes])
+            self._downloads.start_into(gradients, item.buffer.gradients)
+            item.buffer = GradientBuffer(host, gradients, [])
+
+    def set_trailer(self, slot: int, trailer: Buffer) -> None:
+        """Store the module buffers, the counts and the loss of a micro-batch."""
+        self._trailers[slot] = trailer
+
+    def finish(self, blocks: Blocks, shape: Shape) -> list[SlotSum]:
+        """Wait for the device, and return and forget all sums."""
+        sums, self._sums = self._sums, []
+        for item in sums:
+            self._move_to_host(item, shape)
+        self._downloads.wait()
+        finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
+        for slot_sum in finished:
+            slot_sum.buffer[shape.gradient_bytes :] = self._sum_of_trailers(slot_sum.slots, blocks, shape)
+        return finished
+
+    def _sum_of_trailers(self, slots: range, blocks: Blocks, shape: Shape) -> Buffer:
+        def add(left: Buffer, right: Buffer, _target: Target) -> Buffer:
+            return flat_layout.add_trailers(shape, left, right)
+
+        return blocks.sum([(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots], add)
+
+    def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
+        """Return the form of a buffer that the all-reduce reads. Its gradients must not need a download."""
+        assert buffer.host is not None
+        return SlotSum(slots.start, slots.stop, buffer.host, buffer.gradients if self._keep_on_device else None)
+
+    def zeros(self, slot: int, shape: Shape) -> SlotSum:
+        """Return a sum that contains only zeros, for a micro-batch that is not computed."""
+        buffer = self._pool.take(shape)
+        buffer[:] = 0
+        if not self._keep_on_device:
+            return SlotSum(slot, slot + 1, buffer)
+        gradients = torch.zeros(shape.gradient_bytes, dtype=torch.uint8, device=self._flat.device)
+        return SlotSum(slot, slot + 1, buffer, gradients)
+
+    def discard(self) -> None:
+        """Forget all sums."""
+        self._downloads.wait()
+        while self._sums:
+            self.release(self._sums.pop().buffer)
+        self._trailers.clear()

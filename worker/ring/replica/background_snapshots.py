@@ -1,0 +1,216 @@
+"""In-memory snapshots of the training state, from which a run can resume if all of its workers are killed.
+
+All workers have the same state after each step, so snapshots are never sent over the network. On each node, one worker
+copies its state into memory owned by the node's agent (see ``worker/agent/snapshot_store.py``). The copy runs during
+the next step, and becomes valid when that step is committed, which confirms that all workers had equal weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from reknit._utils import log
+from reknit._utils.errors import CheckpointError, StateError
+from reknit.checkpoint.policy import snapshot_interval
+from reknit.config.child_process_env import WorkerContext
+from reknit.worker.process.cpu_priority import lower_thread_priority
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.placement import COPIES
+from reknit.worker.state.snapshots.store import FilePair, describe_shortage, memory_budget
+
+from . import serialization, snapshot_contents
+from .flat_state import weights_are_finite
+from .snapshotter import Snapshotter
+from .tracked import Tracked
+
+_LOCK_RETRY_SECONDS = 0.1
+"""The interval at which a worker checks whether the worker that takes the node's snapshots has exited."""
+_log = log.get("checkpoint")
+
+
+def host_copies(context: WorkerContext) -> int:
+    """Return the number of copies of the state that must fit into the node's budget for snapshots."""
+    if context.snapshot_memory:
+        return COPIES
+    # The default budget is most of the free memory, from which each worker takes a copy to join or to serve a join.
+    return COPIES + context.local_workers
+
+
+class BackgroundSnapshots:
+    """Copies the training state into the node's snapshot files during a step, and loads it after a restart.
+
+    Args:
+        context: This worker's configuration.
+        tracked: The tracked objects.
+        export_ledger: Returns the records of committed steps that may not be in the event log yet. It is called on a
+            background thread.
+        export_script: Returns the serialized ``ScriptState``.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        tracked: Tracked,
+        export_ledger: Callable[[], bytes],
+        export_script: Callable[[], bytes],
+    ) -> None:
+        self._context = context
+        self._tracked = tracked
+        self._export_ledger = export_ledger
+        self._export_script = export_script
+        self._pair = FilePair(context.memory)
+        self._pin_for = pinning_device(tracked.items.parameters())
+        self._checked_size = 0  # The largest state that has fit into the budget.
+        self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
+        self._preparing: threading.Thread | None = None
+        self._pending: tuple[int, Future[Snapshot], bytes] | None = None
+        self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
+        self._target: SnapshotFile | None = None
+        self._started_at = self._stall = self._next_at = 0.0
+
+    def begin(self, step: int, last: Committed) -> None:
+        """Start a snapshot of the state before ``step`` if one is due. ``last`` is the preceding step."""
+        is_due = self._pending is None and time.monotonic() >= self._next_at
+        if not self._pair.files or not is_due or not self._is_prepared():
+            return
+        self._started_at, cpu_start = time.monotonic(), time.thread_time()
+        try:
+            future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
+        except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
+            self._pair = FilePair()
+            return
+        self._pending = step, future, self._export_script()
+        self._stall = time.thread_time() - cpu_start
+
+    def wait(self) -> None:
+        """Wait until the training state is copied to the in-memory snapshot, so that the weights can be modified."""
+        self._snapshotter.wait()
+
+    def is_pending(self, step: int) -> bool:
+        """Return whether a snapshot of the state before ``step`` was started but is not yet marked as valid."""
+        copy = self._pending
+        return copy is not None and copy[0] == step
+
+    def committed(self, step: int, check: Callable[[Snapshot], str] = lambda _: "") -> None:
+        """Verify the snapshot taken before the committed ``step`` in the background, and mark it as valid.
+
+        Args:
+            step: The committed step.
+            check: Returns why the snapshot is invalid, or an empty string. It is called on a background thread.
+        """
+        if self._pending is not None and self._pending[0] == step:
+            arguments = *self._pending[1:], check
+            threading.Thread(target=self._seal, args=arguments, name="snapshot-seal", daemon=True).start()
+
+    def discard(self) -> None:
+        """Discard the snapshots that this worker took, because its state may have been wrong."""
+        if self._preparing is not None:
+            self.clear()
+        self._pending = None
+
+    def clear(self) -> None:
+        """Invalidate all snapshots on this node."""
+        with self._lock:  # This also cancels a snapshot that is being sealed.
+            self._pending = None
+            self._pair.invalidate()
+
+    def headers(self) -> list[Part]:
+        """Return the headers of the snapshots on this node."""
+        return list(self._pair.headers().values())
+
+    def load(self, part: Part) -> tuple[Snapshot, bytes]:
+        """Load a snapshot into the tracked objects, and return it with its sample ledger records.
+
+        Raises:
+            LookupError: If the snapshot is unusable. The tracked objects are then unchanged.
+            StateError: If the snapshot does not match the tracked objects.
+        """
+        is_writer = self._preparing is not None
+        with contextlib.nullcontext(True) if is_writer else self._pair.locked_for_reading() as is_locked:
+            if not is_locked:
+                raise LookupError(f"the snapshot of step {part.step} in the node's memory is being replaced")
+            try:
+                snapshot, ledger = self._read(part)
+            except (CheckpointError, OSError) as error:
+                if (file := self._pair.find(part)) is not None:
+                    file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
+                raise LookupError(str(error)) from error
+            try:
+                serialization.load(self._tracked, snapshot.layout, snapshot.memory)
+            except StateError:  # The next worker then resumes from a checkpoint.
+                self.clear()
+                raise
+            return snapshot, ledger
+
+    def _read(self, part: Part) -> tuple[Snapshot, bytes]:
+        snapshot, ledger = snapshot_contents.read(self._pair, part)
+        if not weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()}):
+            raise CheckpointError(f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights")
+        return snapshot, ledger
+
+    def _is_prepared(self) -> bool:
+        """Return whether this worker takes the node's snapshots and has finished allocating their memory."""
+        if self._preparing is None:
+            if not self._pair.lock_for_writing():
+                self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
+                return False
+            size = self._snapshotter.measure()
+            self._preparing = threading.Thread(target=self._prepare, args=(size,), name="snapshot-memory", daemon=True)
+            self._preparing.start()
+        return not self._preparing.is_alive() and bool(self._pair.files)
+
+    def _prepare(self, size: int) -> None:
+        lower_thread_priority()
+        try:
+            self._check_size(size)
+            for file in self._pair.files.values():
+                file.allocate(size, pin_for=self._pin_for)
+        except (StateError, OSError) as error:
+            self._disable(error)
+
+    def _check_size(self, size: int) -> None:
+        if size <= self._checked_size:
+            return
+        context = self._context
+        needed = host_copies(context) * size
+        budget = memory_budget(context.snapshot_memory, [file.descriptor for file in self._pair.files.values()])
+        if needed > budget:
+            raise StateError(describe_shortage(context.node, needed, budget))
+        self._checked_size = size
+
+    def _allocate(self, size: int) -> memoryview:
+        """Invalidate the older snapshot, and return its memory."""
+        self._check_size(size)  # The state grows when an optimizer takes its first step.
+        self._target = self._pair.files[self._pair.next_number()]
+        self._target.invalidate()
+        return self._target.allocate(size, pin_for=self._pin_for).data
+
+    def _seal(self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]) -> None:
+        lower_thread_priority()
+        try:
+            snapshot = copying.result()
+            if problem := check(snapshot):
+                _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
+            snapshot.script = script
+            ledger = self._export_ledger()
+            with self._lock:
+                if self._pending is not None and self._pending[1] is copying and self._target is not None:
+                    if not problem:
+                        snapshot_contents.seal(self._target, snapshot, ledger)
+                    # This thread handles only this snapshot. Its CPU time delays training if no CPU is idle.
+                    cost = self._stall + snapshot.seconds + time.thread_time()
+                    self._next_at = self._started_at + snapshot_interval(cost)
+                    self._pending = None
+        except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
+            self._disable(error)
+
+    def _disable(self, error: Exception) -> None:
+        _log.warning("in-memory snapshots are disabled", reason=str(error))
+        self._pair.release()

@@ -1,0 +1,456 @@
+"""Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
+
+A background thread copies the state from the start of a step while that step's forward and backward passes run.
+Checkpoint files are written immediately, but are reported as complete only after the step is committed and the copy has
+been verified against the workers' state digests.
+
+Each worker copies only its share of a checkpoint, and passes it to a `Committer`.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+
+import msgspec
+import xxhash
+
+from reknit._compat import torch_internals
+from reknit._utils.errors import StateError
+from reknit.checkpoint.manifest import (
+    INDEX_NUMBER,
+    Manifest,
+    assign,
+    checkpoint_id,
+    file_numbers,
+    is_final_checkpoint,
+    run_of,
+)
+from reknit.checkpoint.policy import metric_of
+from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    Event,
+    Terms,
+)
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import StateCopy
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.writer import flat_files
+from reknit.worker.state.snapshots.buffers import Snapshot
+
+from .background_snapshots import BackgroundSnapshots
+from .digest import OptimizerDigest, Tensors, WeightsDigest
+from .final_checkpoint import FinalCheckpoint
+from .flat_state import views, weights_are_finite
+from .snapshotter import Snapshotter
+from .tracked import Tracked
+
+_RECENT_CHECKPOINTS = 8  # The number of checkpoints whose files a worker can still remove if their commit fails.
+_Versions = tuple[dict[int, int], dict[int, int]]
+"""The version counters of the parameters and of the buffers, by tensor ID."""
+
+
+class Checkpointer:
+    """Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
+
+    Args:
+        driver: The interface to the ring protocol.
+        tracked: The tracked objects.
+        snapshotter: Copies the state for checkpoints and joining workers.
+        digests: The digests that a copy must match, or None if the workers do not compare their weights.
+        export_script: Returns the serialized ``ScriptState``.
+        export_ledger: Returns the records of committed steps that may not be in the event log yet.
+        event_log: Returns the ID of the event log, which fences the commits.
+        done: The number of completed steps in a state that the script has loaded itself.
+
+    Attributes:
+        checkpoint_step: The step before which the latest checkpoint is taken, or -1.
+        stall_seconds: The CPU time that the training thread has spent on that checkpoint.
+        memory: The snapshots in the node's memory.
+    """
+
+    def __init__(
+        self,
+        driver: RingDriver,
+        tracked: Tracked,
+        snapshotter: Snapshotter,
+        digests: tuple[WeightsDigest, OptimizerDigest] | None,
+        *,
+        export_script: Callable[[], bytes] = bytes,
+        export_ledger: Callable[[], bytes] = bytes,
+        event_log: Callable[[], str] = str,
+        done: int = 0,
+    ) -> None:
+        context = driver.context
+        self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
+        self.checkpoint_step = self._changed_at = self._torn_at = -1
+        self.stall_seconds = 0.0
+        self._digests = digests
+        self._export_script = export_script
+        self._worker = context.worker
+        self._driver = driver
+        self._done = done
+        self._tracked = tracked
+        self._snapshotter = snapshotter
+        self._export_ledger = export_ledger
+        self._versions: _Versions = {}, {}
+        self._changes_weights_early = False  # Whether the script modifies weights before its micro-batch loop.
+        self._is_enabled = bool(context.checkpoint_dir)
+        self._committer = Committer(
+            context.worker,
+            context,
+            announce=self._announce,
+            event_log=event_log,
+            local_writers=context.local_workers,
+        )
+        self._final = FinalCheckpoint(driver, self._committer)
+        self._warm = False
+        self._scheduled: Committed | None = None  # The step after which the next checkpoint is taken.
+        self._recent: collections.deque[PendingCheckpoint] = collections.deque(maxlen=_RECENT_CHECKPOINTS)
+        # The digests of each copy. The copying thread adds them, so the training thread must `wait` before any access.
+        self._unverified: dict[PendingCheckpoint, Sequence[int]] = {}
+        self._evaluations: dict[int, dict[str, float]] = {}  # The latest metric of `--keep-best`, by step.
+        driver.save_activity = self._activity
+
+    def on_event(self, event: Event) -> None:
+        """Handle an event of the job. This runs on the bus thread."""
+        run = self._driver.context.run
+        match event:
+            case CheckpointRequested():
+                self._driver.send(ev.SaveRequested(event.at_step))
+            case CheckpointCommitted() if run_of(event.checkpoint) == run:
+                self._driver.send(ev.Saved(event.step))
+            case CheckpointRestored() if event.run == run and event.checkpoint:
+                self._committer.resumed_from = event.checkpoint
+            case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
+                for pending in tuple(self._recent):
+                    if pending.checkpoint == event.checkpoint and pending.error is None:
+                        pending.error = event.reason
+                        self._committer.discard(pending)
+        self._final.on_event(event)
+
+    def schedule(self, committed: Committed) -> None:
+        """Apply the decision of a step: whether to take a checkpoint, and whether any is being written."""
+        if committed.decision.saving.activity is not SaveActivity.WRITING:
+            for pending in self._committer.unfinished:
+                if pending.step < committed.step:
+                    self._committer.expect_no_more_reports(pending)
+        if committed.decision.checkpoint:
+            self._schedule(committed)
+
+    def _schedule(self, committed: Committed) -> None:
+        self._scheduled = committed
+        self.checkpoint_step = committed.step + 1
+
+    def _activity(self) -> SaveActivity:
+        unfinished = self._committer.unfinished
+        if any(pending.stage < Stage.REPORTED for pending in unfinished):
+            return SaveActivity.WRITING
+        return SaveActivity.COMMITTING if unfinished else SaveActivity.IDLE
+
+    def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
+        self._driver.sink.post(event)
+        if isinstance(event, CheckpointCommitted):
+            self._driver.send(ev.Saved(event.step))
+            notice = f"checkpoint of step {event.step} written without the broker: {event.path}"
+        else:
+            notice = f"checkpoint failed: {event.reason}"
+        if self._driver.sink.offline:  # Otherwise the launcher reports the event.
+            print_notice(notice)
+
+    def begin_step(self, step: int, last: Committed | None) -> None:
+        """Start a checkpoint or an in-memory snapshot of the state before ``step``, if either is due.
+
+        ``last`` is the preceding step. Pass None to skip the in-memory snapshot.
+        """
+        self.start_checkpoint(step)
+        if last is not None and step != self.checkpoint_step:
+            self.memory.begin(step, last)
+        copying = self._is_copying(step)
+        if copying and self._changes_weights_early:
+            self.wait()
+        self._versions = self._tensor_versions() if copying else ({}, {})
+
+    def before_micro_batches(self, step: int) -> None:
+        """Check whether the script has modified the training state while it is being copied in the background.
+
+        Such a copy cannot be compared with the step's digests. If the script modified weights without waiting for the
+        copy, the copy may be inconsistent and is discarded.
+        """
+        if self._is_copying(step) and self._versions[0] and self._versions != (current := self._tensor_versions()):
+            self._changed_at = step
+            before = self._versions[0]
+            if not self._changes_weights_early and any(before.get(key, new) != new for key, new in current[0].items()):
+                self._changes_weights_early, self._torn_at = True, step
+
+    def record_evaluation(self, step: int, value: float) -> None:
+        """Record the metric of ``--keep-best`` for the state before ``step``."""
+        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
+
+    def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
+        """Take a checkpoint of the state that was just evaluated, because it may be the best so far."""
+        step = committed.step + 1
+        if self._is_enabled and self.checkpoint_step != step:
+            self._schedule(committed)
+            if next_step_started:
+                self.start_checkpoint(step)
+        self.wait()  # The script can modify the weights before its micro-batch loop.
+
+    def save_final(self, last: Committed | None) -> str | None:
+        """Save the final state, and wait until it is durable.
+
+        Args:
+            last: The last step of the run, or None if other workers save the state.
+
+        Returns:
+            Why this worker cannot confirm that the state is saved. None if it is, or if the run has no checkpoints.
+        """
+        state = self._driver.state
+        self.wait()
+        if not self._is_enabled or state.saved_step >= state.total:
+            return None
+        try:
+            size = self._snapshotter.measure()
+        except StateError:  # `SerializabilityCheck` has warned that this run cannot have checkpoints.
+            return None
+        if last is None:
+            return "the workers that were writing it did not confirm it"
+        while self._unverified:  # The script has left its loop before the step that would have verified this copy.
+            pending, _ = self._unverified.popitem()
+            self._committer.discard(pending)
+        if self._torn_at == state.total:  # Only the earlier copies are invalid, because the script is blocked now.
+            self.memory.discard()
+            self._torn_at = -1
+        try:
+            return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
+        except StateError as error:
+            return f"{self._worker}: {error}"
+
+    def _copy_final(self, last: Committed, checkpoint: str, writers: Sequence[str]) -> PendingCheckpoint:
+        """Copy and verify this worker's share of the final state. Raise ``StateError`` if that fails."""
+        step = last.step + 1
+        snapshot = self._copy(last, writers).result()
+        self.wait()
+        agreed = self._driver.state.digests(step)
+        self.confirm(step, *agreed)
+        if problem := self._describe_mismatch(step, snapshot.digests, agreed):
+            raise StateError(problem)
+        return self._describe(snapshot, last, checkpoint, writers, self._export_script())
+
+    def start_checkpoint(self, step: int) -> None:
+        """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
+        state = self._driver.state
+        if not self._warm and step > 0 and (self._is_enabled or state.generation > 0):
+            # The state has its final size after the first optimizer step. Touch the memory before it is needed.
+            self._warm = True
+            # `SerializabilityCheck` reports an unserializable state, and training continues.
+            with contextlib.suppress(StateError):
+                if self._is_enabled:
+                    expected = [owner.worker for owner in state.owners] or [self._worker]
+                    self._snapshotter.prepare(partial(self._assigned_bytes, expected))
+                else:
+                    self._snapshotter.measure()
+        committed = self._scheduled
+        self._scheduled = None
+        if committed is None or committed.step + 1 != step or step >= state.total:
+            return
+        owners = [owner.worker for owner in committed.owners]
+        # A replacement that is catching up has the name of an owner, but was not in that ring.
+        if self._worker not in owners or state.generation < committed.generation:
+            return
+        checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
+        self._committer.cancel_superseded([pending for pending in self._committer.unfinished if pending.shares])
+        cpu_start = time.thread_time()
+        try:
+            future = self._copy(committed, owners)
+        except StateError as error:
+            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
+            return
+        script = self._export_script()
+        self.stall_seconds = time.thread_time() - cpu_start
+        future.add_done_callback(lambda done: self._write(done, committed, checkpoint, script))
+
+    def copy_for_joining_workers(self, step: int, chain: int) -> None:
+        """Copy the state before ``step`` for all joining workers that wait for it."""
+        generation, ledger = self._driver.state.generation, self._export_ledger()
+        self._driver.send(ev.CopyStarted(step))
+        try:
+            script = self._export_script()
+            future = self._snapshotter.begin(step, chain=chain, generation=generation, for_joining_workers=True)
+        except StateError as error:  # Every other worker would fail in the same way.
+            self._driver.send(ev.CopyFailed(str(error), permanent=True))
+            return
+        future.add_done_callback(lambda done: self._serve_copy(done, ledger, script))
+
+    def wait(self) -> None:
+        """Wait until all background copies of the training state are done, so that the weights can be modified."""
+        self._snapshotter.wait()
+        self.memory.wait()
+
+    def close(self) -> None:
+        """Stop writing checkpoints."""
+        for pending in self._committer.unfinished:
+            self._committer.cancel(pending)
+
+    def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
+        digest = None
+        if self._digests is not None:
+            weights, optimizers = self._digests
+            weights.renew()
+            digest = partial(_digests_of, weights.reader(), optimizers)
+        return self._snapshotter.begin(
+            committed.step + 1,
+            chain=committed.chain,
+            generation=committed.generation,
+            part=partial(self._assigned_bytes, writers),
+            digest=digest,
+        )
+
+    def _write(self, done: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes) -> None:
+        """Start to write a copy while the step that verifies it is computed."""
+        if (error := done.exception()) is not None:
+            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
+            return
+        snapshot = done.result()
+        writers = [owner.worker for owner in committed.owners[: self._max_writers(snapshot.layout.total)]]
+        if self._worker in writers:
+            pending = self._describe(snapshot, committed, checkpoint, writers, script)
+            pending.is_verified = False
+            self._unverified[pending] = snapshot.digests
+            self._committer.start(pending)
+            self._recent.append(pending)
+
+    def _describe(
+        self, snapshot: Snapshot, committed: Committed, checkpoint: str, writers: Sequence[str], script: bytes
+    ) -> PendingCheckpoint:
+        driver = self._driver
+        snapshot.script = script
+        chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
+        files = flat_files(snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes)
+        sizes = [entry.size for entry in snapshot.layout.entries]
+        return PendingCheckpoint(
+            checkpoint=checkpoint,
+            step=snapshot.step,
+            generation=snapshot.generation,
+            writers=writers,
+            shares=[Share(files, partial(self._is_finite, snapshot))],
+            fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
+            cost=snapshot.seconds,
+            commits_locally=True,
+            workers=len(committed.owners),
+            evaluation=self._evaluations.get(snapshot.step),
+            terms=driver.terms,
+            chain=snapshot.chain,
+            verified_steps=partial(verified_steps, snapshot.step, driver.terms, driver.ledger, self._done),
+        )
+
+    def _is_copying(self, step: int) -> bool:
+        return self.checkpoint_step == step or self.memory.is_pending(step)
+
+    def _tensor_versions(self) -> _Versions:
+        parameters, buffers = (
+            {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in named}
+            for named in (self._tracked.parameters(), self._tracked.buffers())
+        )
+        return parameters, buffers
+
+    def _is_finite(self, snapshot: Snapshot) -> bool:
+        parameters = {name for name, _ in self._tracked.parameters()}
+        return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
+
+    def confirm(self, step: int, weights: int, state: int) -> None:
+        """Record the workers' agreed digests of the state before ``step``, and verify the snapshots against them."""
+        if step == self._changed_at:
+            weights = state = 0
+        for pending in [pending for pending in self._unverified if pending.step <= step]:
+            problem = self._describe_mismatch(step, self._unverified.pop(pending), (weights, state))
+            if pending.step < step:
+                problem = "it has missed the step that verifies its snapshot"
+            if problem:
+                self._committer.record_error(pending, f"{self._worker}: {problem}")
+                continue
+            pending.cost += self.stall_seconds
+            pending.evaluation = self._evaluations.get(step)  # The script may have evaluated after the copy.
+            self._committer.mark_verified(pending)
+        self.memory.committed(step, partial(self._check_memory_snapshot, weights))
+
+    def _check_memory_snapshot(self, weights: int, snapshot: Snapshot) -> str:
+        found = 0
+        if weights and self._digests is not None:
+            with contextlib.suppress(KeyError, ValueError):  # The script has replaced layers since the copy was taken.
+                found = self._digests[0].reader()(views(snapshot.layout, snapshot.memory))
+        return self._describe_mismatch(snapshot.step, (found,), (weights,))
+
+    def discard(self) -> None:
+        """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
+        self.memory.discard()
+        self._evaluations = {}
+        while self._unverified:
+            pending, _ = self._unverified.popitem()
+            self._committer.record_error(pending, f"the state of {self._worker} differed from that of its peers")
+
+    def _describe_mismatch(self, step: int, found: Sequence[int], agreed: Sequence[int]) -> str:
+        """Return why the snapshot of ``step`` is invalid, or an empty string. A digest of 0 is not compared."""
+        if step == self._torn_at:
+            return (
+                "the script modified the weights during the snapshot; later snapshots will block the script until "
+                "they are complete"
+            )
+        if any(own and other and own != other for own, other in zip(found, agreed, strict=True)):
+            return "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
+        return ""
+
+    def _max_writers(self, total: int) -> int:
+        """Return the number of writers beyond which the chunks no longer change, so that further ones have no file."""
+        return chunk_count(total, self._committer.writer.min_chunk_bytes)
+
+    def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
+        """Return the numbers of the files that this worker writes for a state of ``total`` bytes."""
+        chunks = chunk_count(total, self._committer.writer.chunk_bytes(total, len(writers)))
+        return assign(file_numbers(chunks), writers).get(self._worker, ())
+
+    def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
+        """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
+        chunks = (number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER)
+        spans = [chunk_span(total, self._committer.writer.chunk_bytes(total, len(writers)), chunk) for chunk in chunks]
+        return range(spans[0][0], spans[-1][1]) if spans else range(0)
+
+    def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
+        error = done.exception()
+        if error is not None:  # The joining workers then try a different source.
+            self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
+            return
+        snapshot = done.result()
+        self._driver.send(
+            ev.CopyFinished(
+                StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
+            )
+        )
+
+
+def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors) -> tuple[int, int]:
+    try:
+        return weights(tensors), optimizers.of(tensors)
+    except KeyError:  # The script has replaced layers, so the names differ.
+        return 0, 0
+
+
+def verified_steps(step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None) -> int:
+    """Extend the verified steps of the previous checkpoint with the records of the sample ledger."""
+    first, verified = (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
+    if done > first:
+        return 0
+    return step if verified == first and ledger.covers(first, step) else min(verified, step)

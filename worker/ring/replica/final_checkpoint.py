@@ -1,0 +1,149 @@
+"""Waits for the checkpoint at the end of a run, and divides it again if a writer is lost.
+
+The ring is closed by then, but every worker still has the whole state.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+
+from reknit.checkpoint.manifest import final_checkpoint_id, run_of
+from reknit.events import (
+    AgentLeft,
+    CheckpointCommitted,
+    CheckpointFailed,
+    Event,
+    WorkerDying,
+    WorkerExited,
+    WorkerFinished,
+)
+from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
+from reknit.worker.state.schedule import OUTAGE_TIMEOUT, STALL_TIMEOUT
+
+_POLL_INTERVAL = 0.05
+
+CopyShare = Callable[[str, Sequence[str]], PendingCheckpoint]
+"""Copies this worker's share of the final state, given the checkpoint's ID and its writers."""
+
+
+class FinalCheckpoint:
+    """One worker's part in saving the final state of a ring."""
+
+    def __init__(self, driver: RingDriver, committer: Committer) -> None:
+        self._driver = driver
+        self._committer = committer
+        self._lost: set[tuple[str, int]] = set()  # The incarnations that have ended since the last step.
+        self._previous_seconds: float | None = None  # The duration of the latest checkpoint.
+        self._unshared_check: Future[bool] | None = None
+        self._is_unshared = False
+
+    def on_event(self, event: Event) -> None:
+        """Handle an event of the job. At the end of a run, a lost worker causes no membership change."""
+        state = self._driver.state
+        match event:
+            case CheckpointCommitted():
+                self._previous_seconds = event.seconds
+            case CheckpointFailed(unshared=True) if run_of(event.checkpoint) == state.config.run:
+                self._is_unshared = True
+            case WorkerDying() | WorkerExited() | WorkerFinished() if state.step >= state.total:
+                self._lost.add((event.worker, event.incarnation))
+            case AgentLeft() if state.step >= state.total:
+                members = state.surviving_members()
+                self._lost.update((one.worker, one.incarnation) for one in members if one.node == event.node)
+
+    def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
+        """Save the state after the step ``last``, or return the reason for giving up."""
+        state = self._driver.state
+        committer = self._committer
+        deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
+        pending = self._start(last, self._writers(last)[:max_writers], copy_share)
+        committer.progress_at = time.monotonic()
+        try:
+            while True:
+                has_ended = pending.has_ended
+                if (has_ended and pending.is_committed) or state.saved_step >= state.total or self._is_unshared:
+                    return None
+                if state.remaining_grace(time.monotonic()) <= 0:
+                    return pending.error or "it was not committed within the grace period"
+                if committer.seconds_until_outage() <= 0:
+                    return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+                writers = self._writers(last)[:max_writers]
+                if writers == pending.writers and has_ended:
+                    return pending.error or "it was not committed"
+                if has_ended:
+                    pending = self._start(last, writers, copy_share)
+                elif writers != pending.writers:
+                    self._give_up(pending)
+                self._cancel_overdue(deadlines)
+                self._check_shared(pending)
+                self._pause(pending)
+        finally:
+            committer.cancel(pending)
+
+    def _writers(self, last: Committed) -> list[str]:
+        """Return the remaining owners of the last step or, if all are lost, one other member, such as a spare."""
+        with self._driver.lock:
+            members = self._driver.state.surviving_members()
+        alive = [one.worker for one in members if (one.worker, one.incarnation) not in self._lost]
+        owners = {owner.worker for owner in last.owners}
+        return [worker for worker in alive if worker in owners] or alive[:1] or [self._driver.worker]
+
+    def _start(self, last: Committed, writers: list[str], copy_share: CopyShare) -> PendingCheckpoint:
+        step = last.step + 1
+        checkpoint = final_checkpoint_id(self._driver.context.run, last.generation, step, writers)
+        if self._driver.worker in writers:
+            pending = copy_share(checkpoint, writers)
+        else:
+            pending = PendingCheckpoint(checkpoint=checkpoint, step=step, generation=last.generation, writers=writers)
+        pending.is_final = True
+        pending.awaits_commit = True
+        self._committer.start(pending)
+        return pending
+
+    def _give_up(self, pending: PendingCheckpoint) -> None:
+        """End an attempt that has lost a writer. That writer may have exited because the attempt has succeeded."""
+        if pending.stage < Stage.REPORTED or pending.error is not None:
+            self._committer.cancel(pending)
+        else:
+            self._committer.expect_no_more_reports(pending)
+
+    def _pause(self, pending: PendingCheckpoint) -> None:
+        self._committer.wait_for(lambda: pending.has_ended, _POLL_INTERVAL)
+
+    def _deadline_of(self, earlier: PendingCheckpoint) -> float:
+        """Return when a periodic checkpoint must be cancelled, so that the final one fits into the grace period."""
+        now = time.monotonic()
+        remaining = self._driver.state.remaining_grace(now)
+        timeout = pending_checkpoint_timeout(remaining, self._previous_seconds, now - earlier.start_time)
+        return math.inf if timeout is None or earlier.evaluation else now + timeout
+
+    def _cancel_overdue(self, deadlines: dict[PendingCheckpoint, float]) -> None:
+        is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2  # Only their files may be affected.
+        for earlier, deadline in deadlines.items():
+            if earlier.stage < Stage.REPORTED and (is_blocked or time.monotonic() >= deadline):
+                self._committer.cancel(earlier)
+
+    def _check_shared(self, pending: PendingCheckpoint) -> None:
+        """End the wait on all workers if this node has its own checkpoint directory, as its launcher has warned."""
+        context = self._driver.context
+        waits_for_peers = pending.stage is Stage.REPORTED and bool(pending.files) and len(pending.writers) > 1
+        is_stalled = time.monotonic() - self._committer.progress_at >= STALL_TIMEOUT
+        if self._driver.state.saved_step or not (waits_for_peers and is_stalled):
+            return
+        if self._unshared_check is None:
+            self._unshared_check = self._committer.check_unshared()
+        if self._unshared_check.done() and self._unshared_check.result():
+            self._is_unshared = True
+            reason = (
+                f"the nodes do not share {context.checkpoint_dir}; all nodes must see the same checkpoint directory"
+            )
+            self._driver.sink.post(
+                CheckpointFailed(checkpoint=pending.checkpoint, reason=reason, step=pending.step, unshared=True)
+            )

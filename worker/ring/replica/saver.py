@@ -1,0 +1,127 @@
+"""Writes a node's in-memory snapshot as a checkpoint when the node leaves and its workers cannot save."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from reknit._utils.errors import CheckpointError
+from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.manifest import Manifest, checkpoint_id, file_numbers, list_manifests, saver_claim_name
+from reknit.checkpoint.object_store import ObjectPath, storage_path
+from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.tensor_layout import chunk_count
+from reknit.events import CheckpointCommitted, CheckpointFailed
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.runtime.event_sink import EventSink
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
+from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
+from reknit.worker.state.checkpoints.writer import flat_files
+from reknit.worker.state.restore_order import position_in, restore_order
+from reknit.worker.state.save_requests import RingSave
+from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.store import FilePair
+
+from . import snapshot_contents
+from .checkpointing import verified_steps
+from .flat_state import weights_are_finite
+
+_CLAIM_POLL_INTERVAL = 0.5
+_Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
+
+
+def save(request: RingSave, announce: _Announce) -> None:
+    """Save the latest snapshot, or wait while another node saves its own. The agent limits the duration."""
+    context = request.context
+    pair = FilePair(request.memory)
+    if not (snapshots := _unsaved_snapshots(request, pair, None)):
+        return
+    root = storage_path(context.checkpoint_dir)
+    # Every node has the whole state, and the broker may be unavailable, so the storage elects the writer. The name
+    # ensures that neither a lost node nor one with an outdated snapshot blocks the other savers.
+    claim = root / context.job / saver_claim_name(context.run, snapshots[0].generation, request.generation)
+    if not _create(claim, context.node) and not _is_own(claim, context.node):
+        while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
+            time.sleep(_CLAIM_POLL_INTERVAL)
+        return
+    try:
+        _save_if_newer(request, root, pair, announce)
+    finally:
+        claim.unlink(missing_ok=True)
+
+
+def _create(claim: StoragePath, node: str) -> bool:
+    """Create a file with the node's name unless it exists, and return whether this call has created it."""
+    if isinstance(claim, ObjectPath):
+        return claim.create(node.encode())
+    assert isinstance(claim, Path)
+    claim.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        claim.touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    with contextlib.suppress(OSError):  # On a full disk, the caller must still remove the file.
+        claim.write_bytes(node.encode())
+    return True
+
+
+def _is_own(claim: StoragePath, node: str) -> bool:
+    """Return whether a failed attempt of this node has left the claim behind."""
+    try:
+        return claim.read_bytes() == node.encode()
+    except FileNotFoundError:
+        return False
+
+
+def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | None) -> list[Part]:
+    """Return the snapshots that a restore would try, except for one whose step the checkpoint ``latest`` has."""
+    run = request.context.run
+    saved = position_in(run, latest)
+    order = restore_order(pair.headers().values(), saved, restored=position_in(run, request.restored))
+    return [part for part in order if saved is None or part.step != saved.step]
+
+
+def _read_first_intact(pair: FilePair, snapshots: list[Part]) -> tuple[Snapshot, bytes]:
+    for part in snapshots:
+        try:
+            return snapshot_contents.read(pair, part, copy=True)  # A worker may still be taking snapshots.
+        except CheckpointError as error:
+            print_notice(f"warning: {error}")
+    raise CheckpointError("all snapshots are damaged")
+
+
+def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce) -> None:
+    context = request.context
+    listed = list_manifests(root, context.job)
+    latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
+    if not (snapshots := _unsaved_snapshots(request, pair, latest)):
+        return
+    snapshot, records = _read_first_intact(pair, snapshots)
+    ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
+    ledger.merge(records)
+    committer = Committer(context.node, context, announce=announce, event_log=lambda: request.event_log)
+    chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
+    files = flat_files(snapshot, file_numbers(chunk_count(snapshot.layout.total, chunk_bytes)), chunk_bytes)
+    pending = PendingCheckpoint(
+        checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)),
+        step=snapshot.step,
+        generation=snapshot.generation,
+        writers=[context.node],
+        shares=[Share(files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=()))],
+        after_failure=request.after_failure,
+        terms=request.terms,
+        chain=snapshot.chain,
+        verified_steps=partial(verified_steps, snapshot.step, request.terms, ledger, request.done),
+    )
+    committer.start(pending)
+    committer.wait_for(lambda: pending.has_ended, None)
+    if pending.error is not None:
+        raise CheckpointError(pending.error)
+    if pending.is_committed:
+        print_notice(f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}")

@@ -1,0 +1,76 @@
+"""The contents of a snapshot in ring mode: a single part, which holds the flat state followed by its description."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+import numpy as np
+import xxhash
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import CheckpointError
+from reknit.checkpoint.tensor_layout import Layout
+from reknit.worker.state.snapshots.buffers import Snapshot
+from reknit.worker.state.snapshots.file import DATA, SnapshotFile
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.store import FilePair
+
+
+class _Description(msgspec.Struct, frozen=True):
+    layout: bytes
+    script: bytes
+    ledger: bytes
+    chain: int
+    checksum: int  # Of the flat state.
+
+
+def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
+    """Complete a snapshot whose flat state is already in ``file``. ``ledger`` has the unpublished step records."""
+    size = len(snapshot.memory)
+    description = msgpack_codec.encode(
+        _Description(snapshot.layout.encode(), snapshot.script, ledger, snapshot.chain, _checksum(snapshot.memory))
+    )
+    os.pwrite(file.descriptor, description, DATA + size)
+    part = Part(
+        step=snapshot.step,
+        rank=0,
+        world_size=1,
+        snapshot=(snapshot.generation, snapshot.step),
+        description_offset=size,
+        description_size=len(description),
+        description_digest=_checksum(description),
+        size=size + len(description),
+    )
+    file.seal(part)
+
+
+def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, bytes]:
+    """Verify a snapshot, and return it with its step records. Without ``copy``, the caller must hold the pair's lock.
+
+    Raises:
+        CheckpointError: If the snapshot has been overwritten or is damaged.
+    """
+    if (file := pair.find(part)) is None:
+        raise CheckpointError(f"the snapshot of step {part.step} has been overwritten")
+    size = part.description_offset
+    if copy:
+        memory = np.fromfile(f"/proc/self/fd/{file.descriptor}", np.uint8, size, offset=DATA).data
+    else:
+        memory = file.allocate(size).data
+    encoded = os.pread(file.descriptor, part.description_size, DATA + size)
+    if _checksum(encoded) != part.description_digest:
+        raise CheckpointError(f"the metadata of the snapshot of step {part.step} is damaged")
+    description: _Description = msgpack_codec.decode(encoded, _Description)
+    if _checksum(memory) != description.checksum:
+        raise CheckpointError(f"the snapshot of step {part.step} is damaged")
+    layout = Layout.decode(description.layout)
+    return Snapshot(
+        part.step, description.chain, part.generation, layout, memory, description.script
+    ), description.ledger
+
+
+def _checksum(data: bytes | memoryview) -> int:
+    hasher = xxhash.xxh3_64()
+    hasher.update(data)  # This method releases the GIL, so training continues meanwhile.
+    return hasher.intdigest()

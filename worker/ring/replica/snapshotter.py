@@ -1,0 +1,191 @@
+"""Copies the tracked state between two steps, in parallel with the next forward and backward passes.
+
+    future = snapshotter.begin(step, chain=…, generation=…)    # On the training thread, after a step.
+    ...                                                        # Forward and backward.
+    snapshotter.wait()                                         # Before the optimizer step.
+    snapshot = future.result()                                 # On any thread.
+
+Parameters and optimizer state are copied on a background thread. Buffers and user objects are copied immediately in
+`begin`, because the forward pass modifies them.
+
+A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small enough, its memory
+is faulted in ahead of time (`prepare`) and reused, because a copy into new pages is much slower than one into mapped
+pages. A snapshot for a joining worker uses separate memory, which is allocated when that worker connects
+(`ready`) and freed afterwards.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+
+import torch
+
+from reknit._utils import log
+from reknit._utils.background_writer import resolve
+from reknit._utils.errors import StateError
+from reknit.worker.process.accelerator import side_streams
+from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
+
+from .digest import Tensors
+from .flat_state import as_copied, write
+from .serialization import Capture, capture
+from .tracked import Tracked
+
+_log = log.get("checkpoint")
+
+
+class Snapshotter:
+    """Takes snapshots of the tracked objects. Call `prepare`, `begin` and `wait` from the training thread.
+
+    Args:
+        spill: The directory to use if memory is short. Defaults to the system's temporary directory.
+        warm_up_to: The size in bytes of the largest state for which a buffer is kept between snapshots.
+        allocate: Returns the buffer for a snapshot of the given number of bytes, instead of anonymous memory.
+    """
+
+    def __init__(
+        self,
+        tracked: Tracked,
+        *,
+        spill: Path | None = None,
+        warm_up_to: int = 0,
+        allocate: Callable[[int], memoryview] | None = None,
+    ) -> None:
+        self._tracked = tracked
+        self._spill = spill
+        self._allocate = allocate
+        self._warm_up_to = warm_up_to
+        self._idle: list[SnapshotMemory] = []
+        self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
+        self._size = 0
+        self._lock = threading.RLock()  # Reentrant, because a garbage collection inside `_take` can call `_keep`.
+        self._preparing: threading.Thread | None = None
+        self._running: list[threading.Thread] = []
+
+    def measure(self) -> int:
+        """Return the size of the state in bytes. Call this after the first step, when optimizer state exists."""
+        self._size = capture(self._tracked).layout.total
+        return self._size
+
+    def prepare(self, part: Callable[[int], range] = range) -> None:
+        """Allocate the buffer that is kept between snapshots, if any, in the background. See `begin` for ``part``."""
+        if self.measure() > self._warm_up_to:
+            return
+        if self._preparing is not None:
+            self._preparing.join()
+        size = len(part(self._size))
+        self._preparing = threading.Thread(target=self._touch, args=(size,), name="snapshot-memory", daemon=True)
+        self._preparing.start()
+
+    def ready(self) -> object:
+        """Allocate memory for a joining worker's snapshot, which stays reserved while the result is referenced."""
+        memory = SnapshotMemory(self._spill)
+        try:
+            memory.reserve(self._size)
+        except StateError as error:
+            _log.warning("failed to allocate memory for a joining worker's snapshot", reason=str(error))
+            return None
+        with self._lock:
+            self._ready.add(memory)
+        return memory
+
+    def begin(
+        self,
+        step: int,
+        *,
+        chain: int,
+        generation: int,
+        part: Callable[[int], range] = range,
+        digest: Callable[[Tensors], tuple[int, int]] | None = None,
+        for_joining_workers: bool = False,
+    ) -> Future[Snapshot]:
+        """Start copying the training state to a snapshot buffer in the background.
+
+        Args:
+            part: Returns the byte range to copy, given the size of the state. By default the whole state is copied.
+            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before `wait` returns.
+            for_joining_workers: Whether the snapshot is for joining workers. It then uses a separate buffer, which
+                is freed when the snapshot is no longer referenced.
+
+        Returns:
+            A future for the snapshot. It raises `StateError` if there is not enough memory or the copy is corrupted.
+        """
+        captured = _clone_volatile(capture(self._tracked))
+        self._size = captured.layout.total
+        span, streams = part(self._size), side_streams(captured.tensors)
+        future: Future[Snapshot] = Future()
+
+        def copy() -> Snapshot:
+            for stream in streams:
+                torch.accelerator.set_stream(stream)
+                stream.synchronize()  # CUDA spins while it waits, so the step's kernels would count as CPU time.
+            started = time.thread_time()
+            memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
+            write(captured, memory, span)
+            digests = digest(as_copied(captured, memory, span)) if digest is not None else (0, 0)
+            seconds = time.thread_time() - started
+            return Snapshot(
+                step, chain, generation, captured.layout, memory, seconds=seconds, first=span.start, digests=digests
+            )
+
+        thread = threading.Thread(target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True)
+        self._running.append(thread)
+        thread.start()
+        return future
+
+    def wait(self) -> None:
+        """Wait until all background snapshot copies have finished, after which parameters may be modified."""
+        while self._running:
+            self._running.pop().join()
+
+    def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
+        if self._allocate is not None:
+            return self._allocate(size)
+        if not for_joining_workers and self._preparing is not None:
+            self._preparing.join()
+        memory = self._take_ready(size) if for_joining_workers else self._take()
+        array = memory.reserve(size)
+        # Each view keeps the array alive, so a snapshot that is still being sent is never overwritten.
+        weakref.finalize(array, SnapshotMemory.drop if for_joining_workers else self._keep, memory).atexit = False
+        return array.data
+
+    def _touch(self, size: int) -> None:
+        memory = self._take()
+        try:
+            memory.reserve(size)
+        except StateError as error:
+            _log.warning("failed to allocate memory for snapshots", reason=str(error))
+            return
+        self._keep(memory)
+
+    def _take(self) -> SnapshotMemory:
+        with self._lock:
+            return self._idle.pop() if self._idle else SnapshotMemory(self._spill)
+
+    def _take_ready(self, size: int) -> SnapshotMemory:
+        with self._lock:
+            large = [memory for memory in self._ready if memory.size >= size]
+            memory = min(large, key=lambda m: m.size, default=SnapshotMemory(self._spill))
+            self._ready.discard(memory)
+        return memory
+
+    def _keep(self, memory: SnapshotMemory) -> None:
+        with self._lock:
+            if not self._idle and 0 < self._size <= self._warm_up_to:
+                self._idle.append(memory)
+            else:
+                memory.drop()
+
+
+def _clone_volatile(captured: Capture) -> Capture:
+    with torch.no_grad():
+        tensors = tuple(
+            tensor if steady else tensor.detach().clone()
+            for tensor, steady in zip(captured.tensors, captured.steady, strict=True)
+        )
+    return Capture(captured.layout, tensors, captured.steady)

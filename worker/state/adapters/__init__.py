@@ -1,0 +1,1 @@
+"""Saves and restores the objects of Accelerate, DeepSpeed and torchdata."""

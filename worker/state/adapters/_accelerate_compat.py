@@ -1,0 +1,47 @@
+"""Private APIs of Accelerate that reknit uses. Importing this module does not import Accelerate."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from reknit._utils.errors import UsageError
+
+
+def prepared_loaders(accelerator: Any) -> list[Any]:
+    """Return the loaders that an ``Accelerator`` has prepared, in that order."""
+    return _prepared(accelerator, "_dataloaders")
+
+
+def prepared_schedulers(accelerator: Any) -> list[Any]:
+    """Return the learning rate schedulers that an ``Accelerator`` has prepared."""
+    return _prepared(accelerator, "_schedulers")
+
+
+def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
+    """Return the arguments that ``accelerate launch`` derives from a configuration file, and the file's contents.
+
+    ``launch`` is the module ``accelerate.commands.launch``.
+    """
+    for name in ("launch_command_parser", "load_config_from_file", "_validate_launch_command"):
+        if not hasattr(launch, name):
+            raise UsageError(f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate")
+    args = launch.launch_command_parser().parse_args([f"--config_file={path}", "script"])
+    if getattr(launch.load_config_from_file(path), "num_processes", None) == -1:
+        args.num_processes = os.cpu_count()  # Accelerate requires a number, and divides the CPU threads by it.
+    args, config, has_mixed_precision = launch._validate_launch_command(args)  # noqa: SLF001
+    if args.use_deepspeed:
+        fields = list(config.deepspeed_config)
+        if has_mixed_precision:
+            fields.append("mixed_precision")
+        args.deepspeed_fields_from_accelerate_config = ",".join(fields)
+    return args, config
+
+
+def _prepared(accelerator: Any, name: str) -> list[Any]:
+    if not isinstance(found := getattr(accelerator, name, None), list):
+        raise UsageError(
+            f"State cannot save an Accelerator with this version of Accelerate, because it has no list {name}",
+            hint="upgrade reknit, or install an earlier version of Accelerate",
+        )
+    return found

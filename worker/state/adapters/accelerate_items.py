@@ -1,0 +1,58 @@
+"""Saves an ``Accelerator`` that was passed to ``State``. Importing this module does not import Accelerate."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from . import _accelerate_compat
+
+
+def is_accelerator(item: object) -> bool:
+    """Return whether an object is an ``accelerate.Accelerator``."""
+    return isinstance(item, _class("accelerate.accelerator", "Accelerator"))
+
+
+def is_prepared_optimizer(item: object) -> bool:
+    """Return whether an object is an optimizer that an ``Accelerator`` has wrapped."""
+    return isinstance(item, _class("accelerate.optimizer", "AcceleratedOptimizer"))
+
+
+def unwrap_optimizer(item: Any) -> Any:
+    """Return the optimizer inside Accelerate's wrappers. Any other object is returned as it is."""
+    return unwrap_optimizer(item.optimizer) if is_prepared_optimizer(item) else item
+
+
+def read(accelerator: Any) -> dict[str, Any]:
+    """Return the accumulation counter, the state of the gradient scaler, and the shuffling state of each loader."""
+    loaders = _accelerate_compat.prepared_loaders(accelerator)
+    return {
+        "step": accelerator.step,
+        "accumulation_steps": accelerator.gradient_accumulation_steps,
+        "scaler": None if accelerator.scaler is None else accelerator.scaler.state_dict(),
+        "epochs": [getattr(loader, "iteration", 0) for loader in loaders],
+        "generators": [None if one is None else one.get_state() for one in map(_generator, loaders)],
+    }
+
+
+def load(accelerator: Any, state: dict[str, Any]) -> None:
+    """Restore the result of :func:`read`, which was called at the end of an accumulation."""
+    before, now = state["accumulation_steps"], accelerator.gradient_accumulation_steps
+    accelerator.step = state["step"] * now // before
+    if accelerator.scaler is not None and state["scaler"]:
+        accelerator.scaler.load_state_dict(state["scaler"])
+    # A loader that the script prepares inside its loop does not exist yet, and starts from zero anyway.
+    loaders = _accelerate_compat.prepared_loaders(accelerator)
+    for loader, epoch, saved in zip(loaders, state["epochs"], state["generators"], strict=False):
+        loader.iteration = epoch
+        if saved is not None and (generator := _generator(loader)) is not None:
+            generator.set_state(saved)
+
+
+def _generator(loader: Any) -> Any:
+    """Return the generator with which a prepared loader shuffles, or ``None``."""
+    return getattr(loader, "synchronized_generator", None)
+
+
+def _class(module: str, name: str) -> Any:
+    return getattr(sys.modules.get(module), name, ())

@@ -1,0 +1,197 @@
+"""Saves a DeepSpeed engine that was passed to ``State``. Importing this module does not import DeepSpeed.
+
+An engine is an ``nn.Module``, but its ``state_dict()`` omits the optimizer and the counters, and in ZeRO stage 3 also
+the weights. ``State`` therefore saves an :class:`EngineState` in its place.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from reknit._utils.errors import UsageError
+from reknit.worker.state.tensors import module_extras
+
+from . import _deepspeed_compat
+from .accelerate_items import unwrap_optimizer
+
+_COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
+
+
+def is_engine(item: object) -> bool:
+    """Return whether an object is a ``DeepSpeedEngine``."""
+    return isinstance(item, getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", ()))
+
+
+def stand_in(item: Any, declared: Iterable[Any]) -> Any:
+    """Return the object whose state is saved for one of the ``declared`` items, which is usually the item itself."""
+    if "deepspeed" not in sys.modules or not isinstance(item, (nn.Module, torch.optim.Optimizer, _optimizer_class())):
+        return item
+    if is_engine(item):
+        return EngineState(item)
+    unwrapped = unwrap_optimizer(item)
+    for engine in filter(is_engine, declared):
+        if any(
+            unwrapped is part for part in (engine.module, engine.optimizer, getattr(engine, "basic_optimizer", None))
+        ):
+            return _SavedWithEngine()
+    return item
+
+
+def reject_part_of_engine(name: str, item: object) -> None:
+    """Raise ``UsageError`` if a result of :func:`stand_in` has state that only its engine gives access to."""
+    if "deepspeed" not in sys.modules:
+        return
+    needs_engine = isinstance(item, nn.Module) and (
+        any(map(is_engine, item.modules())) or any(map(_deepspeed_compat.is_partitioned, item.parameters()))
+    )
+    if needs_engine or isinstance(unwrap_optimizer(item), _optimizer_class()):
+        raise UsageError(
+            f"State cannot save {name}, because DeepSpeed manages its state",
+            hint=f"replace {name} with the engine that deepspeed.initialize() returns, as in State(engine=engine); the "
+            "engine includes the model, the optimizer and the scheduler",
+        )
+
+
+class EngineState:
+    """This rank's share of an engine: weights, buffers, optimizer partitions, loss scaler, scheduler and counters."""
+
+    def __init__(self, engine: Any) -> None:
+        self._engine = engine
+
+    def parameters(self) -> list[torch.Tensor]:
+        """Return the weights and the master weights that this rank owns, without gathering them."""
+        if self._unsupported_feature():
+            return []
+        return [*self._weights().values(), *_deepspeed_compat.master_weights(self._engine.optimizer)]
+
+    def optimizer_state(self) -> Any:
+        """Return the optimizer's state, by the partition of the master weights that it belongs to."""
+        return {} if self._unsupported_feature() else self._engine.optimizer.optimizer.state
+
+    def is_accumulating(self) -> bool:
+        """Return whether DeepSpeed holds accumulated gradients, which :meth:`state_dict` omits."""
+        try:
+            return _deepspeed_compat.has_gradients(self._engine)
+        except (AttributeError, KeyError):
+            self._check_supported()
+            raise
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state at the end of an accumulation. This method does not communicate.
+
+        Raises:
+            UsageError: If the engine's configuration or DeepSpeed's version is not supported.
+        """
+        self._check_supported()
+        engine = self._engine
+        entries = engine.module.state_dict(keep_vars=True)
+        return {
+            "settings": self._settings(),
+            # Below stage 3, the weights are equal on all ranks. They come first, so that the ranks can share them.
+            "weights": self._weights(),
+            "module": {key: value for key, value in entries.items() if not isinstance(value, nn.Parameter)},
+            "extras": module_extras.read(engine.module, gradients=False),
+            "optimizer": _deepspeed_compat.read_optimizer(engine.optimizer),
+            "scheduler": None if engine.lr_scheduler is None else engine.lr_scheduler.state_dict(),
+            "counters": {name: getattr(engine, name) for name in _COUNTERS},
+            "boundary": _deepspeed_compat.forced_boundary(engine),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict` in place. In ZeRO stage 3, this method is collective.
+
+        Raises:
+            UsageError: If the engine's configuration or DeepSpeed's version is not supported.
+            ValueError: If the state was saved with other settings or another model. Nothing has been loaded then.
+        """
+        self._check_supported()
+        engine, weights = self._engine, self._weights()
+        self._check_matches(state, weights)
+        is_partitioned = engine.zero_optimization_partition_weights()
+        if is_partitioned:
+            engine.optimizer.checkpoint_event_prologue()  # Releases the gathered weights, which become stale.
+        _deepspeed_compat.load_optimizer(engine.optimizer, state["optimizer"])
+        for name, tensor in weights.items():
+            tensor.copy_(state["weights"][name])
+        if is_partitioned:
+            engine.optimizer.checkpoint_event_epilogue()
+        module_extras.load_buffers(engine.module, state["extras"], transient=True)
+        engine.module.load_state_dict(state["module"], strict=False)
+        module_extras.load_flags(engine.module, state["extras"])
+        if state["scheduler"] is not None:
+            engine.lr_scheduler.load_state_dict(state["scheduler"])
+        for name, value in state["counters"].items():
+            setattr(engine, name, value)
+        if state["boundary"] is not None:
+            engine.set_gradient_accumulation_boundary(state["boundary"])
+
+    def _weights(self) -> dict[str, torch.Tensor]:
+        return {name: _deepspeed_compat.local_weights(one) for name, one in self._engine.module.named_parameters()}
+
+    def _settings(self) -> dict[str, Any]:
+        """Return the settings that determine the meaning of the partitions and of the counters."""
+        engine = self._engine
+        return {
+            "the world size": dist.get_world_size(),
+            "the ZeRO stage": int(engine.zero_optimization_stage()),
+            "gradient_accumulation_steps": engine.gradient_accumulation_steps(),
+            "the optimizer class": type(engine.optimizer).__name__,
+            "the scheduler class": type(engine.lr_scheduler).__name__,
+            "the size of the partitions": [one.numel() for one in _deepspeed_compat.master_weights(engine.optimizer)],
+        }
+
+    def _check_matches(self, state: dict[str, Any], weights: dict[str, torch.Tensor]) -> None:
+        for name, now in self._settings().items():
+            if (before := state["settings"][name]) != now:
+                raise ValueError(f"{name} of a DeepSpeed engine cannot change, but it was {before} and is now {now}")
+        saved, live = ({(name, one.shape) for name, one in side.items()} for side in (state["weights"], weights))
+        if different := saved ^ live:
+            raise ValueError(f"the parameter {min(different)[0]} is missing, is new, or has another shape")
+
+    def _check_supported(self) -> None:
+        if feature := self._unsupported_feature():
+            raise UsageError(
+                f"State cannot save a DeepSpeed engine with {feature}",
+                hint="change the configuration, or use the engine's save_checkpoint() and load_checkpoint() instead of "
+                "State; an engine that is not trained need not be declared",
+            )
+        if problem := _deepspeed_compat.probe(self._engine):
+            raise UsageError(
+                f"State cannot save an engine of DeepSpeed {sys.modules['deepspeed'].__version__} ({problem})",
+                hint="upgrade reknit, or install the version of DeepSpeed that docs/how-to/deepspeed.md names",
+            )
+
+    def _unsupported_feature(self) -> str:
+        engine = self._engine
+        offloads = engine.zero_offload_optimizer(), engine.zero_offload_param()
+        features = {
+            "ZeRO stage 0": not engine.zero_optimization(),
+            f"the optimizer {type(engine.optimizer).__name__}": not _deepspeed_compat.is_known_optimizer(
+                engine.optimizer
+            ),
+            "offloading to NVMe": any(one is not None and one.device == "nvme" for one in offloads),
+            "elastic_checkpoint": engine.zero_elastic_checkpoint(),
+            "curriculum learning": engine.curriculum_learning_enabled(),
+            "random layerwise token dropping": engine.random_ltd_enabled(),
+        }
+        return next((name for name, is_used in features.items() if is_used), "")
+
+
+class _SavedWithEngine:
+    """Stands in for the model or the optimizer of a declared engine, which saves their state."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, _: dict[str, Any]) -> None:
+        pass
+
+
+def _optimizer_class() -> Any:
+    return getattr(sys.modules.get("deepspeed.runtime.base_optimizer"), "DeepSpeedOptimizer", ())

@@ -1,0 +1,1 @@
+"""Captures and restores the objects that a script declares in ``reknit.State``."""

@@ -1,0 +1,179 @@
+"""Detects whether the declared optimizers have gradients that they have not applied. See docs/design/state.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import weakref
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.optim import Optimizer
+
+from reknit._compat import torch_internals
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
+from reknit.worker.state.tensors.dtensors import is_dtensor
+
+from .items import Items, has_state_dict, is_data_source
+
+_MAX_DEPTH = 3
+_MAX_OBJECTS = 2000
+_MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
+
+
+class _StepHook:
+    """An optimizer hook. In a compiled step it only assigns a constant, because a value that it read needs a guard."""
+
+    was_called = False
+    gradient: _GradientVersion | None = None  # As the latest step that was not compiled has left it.
+
+    def __init__(self) -> None:
+        # torch.compile may run the hook itself eagerly, and would still compile the functions that the hook calls.
+        self._read_gradient = torch.compiler.disable(_first_gradient)
+
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
+        self.was_called = True
+        if not torch.compiler.is_compiling():
+            self.gradient = self._read_gradient(optimizer)
+
+
+class _GradientVersion(NamedTuple):
+    """Identifies the contents of a gradient without reading them or keeping them allocated."""
+
+    storage: weakref.ref[torch.UntypedStorage]
+    version: int
+
+
+@dataclasses.dataclass(slots=True)
+class _Observed:
+    hook: _StepHook
+    applied: _GradientVersion | None  # A gradient that remained after the latest optimizer step.
+    update_step: int | None = None  # The step of the loop in which that optimizer step ran.
+
+
+class OptimizerSteps:
+    """Follows the calls of ``step()`` on the declared optimizers. No method communicates or waits for a device."""
+
+    def __init__(self) -> None:
+        # A hook remains for the lifetime of its optimizer, because a change would recompile a compiled step.
+        self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = weakref.WeakKeyDictionary()
+        self._held: list[weakref.ref[Optimizer]] | None = None  # The search is too slow for every step.
+        self._has_observed_step = False
+        self.update_step = 0
+        """The number of steps that had been completed after the latest optimizer step."""
+        self.longest_interval = 1
+        """The highest number of steps between two consecutive steps of one optimizer."""
+
+    def search_again(self) -> None:
+        """Look for optimizers inside the declared objects at the next call, because the script may have new ones."""
+        self._held = None
+
+    def observe(self, items: Items, step: int) -> None:
+        """Record the optimizer steps since the previous call. ``step`` is the number of completed steps."""
+        for optimizer, observed in self._optimizers(items):
+            if not observed.hook.was_called:
+                continue
+            observed.hook.was_called = False
+            if observed.update_step is not None:
+                self.longest_interval = max(self.longest_interval, step - observed.update_step)
+            observed.update_step = step
+            observed.applied = _first_gradient(optimizer)
+            self.update_step = step
+            self._has_observed_step = True
+
+    def restored(self, items: Items, *, inside_accumulation: bool) -> None:
+        """Record whether the gradients that a resume has just restored are still to be applied."""
+        self.search_again()
+        for optimizer, observed in self._optimizers(items):
+            observed.hook.was_called = False
+            observed.update_step = None
+            observed.applied = None if inside_accumulation else _first_gradient(optimizer)
+
+    def is_first_accumulation(self, items: Items, step: int) -> bool:
+        """Return whether this process has accumulated gradients, but has not observed any optimizer step."""
+        return not self._has_observed_step and self.is_accumulating(items, step)
+
+    def is_accumulating(self, items: Items, step: int) -> bool:
+        """Return whether a parameter has a gradient that none of its optimizers has applied after ``step`` steps."""
+        self.observe(items, step)
+        applied: set[int] = set()
+        pending: set[int] = set()
+        for optimizer, observed in self._optimizers(items):
+            # A script clears the gradients before it accumulates again, so one gradient represents all of them.
+            is_unchanged = observed.applied is not None and observed.applied == _first_gradient(optimizer)
+            found = applied if is_unchanged or observed.update_step == step else pending
+            found.update(map(id, _gradients(optimizer)))
+        return not pending <= applied
+
+    def applied_gradients(self, items: Items) -> list[torch.Tensor]:
+        """Return the gradients that all of their optimizers have applied, and that have not changed since then."""
+        applied: dict[int, torch.Tensor] = {}
+        pending: dict[int, torch.Tensor] = {}
+        for optimizer, observed in self._optimizers(items):
+            # A backward pass may follow the optimizer step within one iteration, so only the hook can show this.
+            is_unchanged = observed.hook.gradient is not None and observed.hook.gradient == _first_gradient(optimizer)
+            found = applied if is_unchanged else pending
+            found.update((id(gradient), gradient) for gradient in _gradients(optimizer))
+        return [gradient for key, gradient in applied.items() if key not in pending]
+
+    def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
+        """Yield the declared optimizers, and start to observe those that the script has added or replaced."""
+        declared = [one for one in items.values.values() if isinstance(one, Optimizer) and items.stand_in(one) is one]
+        if self._held is None:
+            self._held = [weakref.ref(one) for one in _held_optimizers(items)]
+        held = [one for reference in self._held if (one := reference()) is not None]
+        for optimizer in map(unwrap_optimizer, (*declared, *held)):
+            try:
+                if optimizer not in self._observed:
+                    hook = _StepHook()
+                    optimizer.register_step_post_hook(hook)
+                    self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
+            except (AttributeError, TypeError):
+                continue  # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+            yield optimizer, self._observed[optimizer]
+
+
+def _held_optimizers(items: Items) -> list[Optimizer]:
+    """Return the optimizers in the attributes of the declared objects, without calling a property."""
+    if items.engines():
+        return []  # An engine shows its accumulation itself.
+    found: dict[int, Optimizer] = {}
+    level = [item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)]
+    for _ in range(_MAX_DEPTH):
+        level = list(itertools.islice(itertools.chain.from_iterable(map(_members, level)), _MAX_OBJECTS))
+        found |= {id(one): one for one in level if issubclass(type(one), Optimizer)}
+    return list(found.values())
+
+
+def _members(value: Any) -> Iterable[Any]:
+    kind = type(value)
+    if kind in (list, tuple, dict):
+        return itertools.islice(value.values() if kind is dict else value, _MAX_CONTAINER_LENGTH)
+    if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
+        return ()
+    return list(getattr(value, "__dict__", {}).values())
+
+
+def _gradients(optimizer: Optimizer) -> Iterator[torch.Tensor]:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                yield parameter.grad
+
+
+def _shard(gradient: Any) -> torch.Tensor:
+    with torch.no_grad():  # The shard of a detached DTensor would have a new version counter.
+        shard: torch.Tensor = gradient.to_local()
+    return shard
+
+
+def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
+    for gradient in _gradients(optimizer):
+        shard = _shard(gradient) if is_dtensor(gradient) else gradient
+        if has_plain_data(shard):
+            # An in-place operation on a DTensor and one on its shard increment different counters.
+            version = torch_internals.tensor_version(gradient) + torch_internals.tensor_version(shard)
+            return _GradientVersion(weakref.ref(shard.untyped_storage()), version)
+    return None

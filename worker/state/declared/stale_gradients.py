@@ -1,0 +1,32 @@
+"""Reports gradients that enlarge each snapshot although the optimizer has already applied them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.worker.state.tensors.dtensors import local
+
+from .capture import CapturedState, identity
+
+_MIN_SHARE = 0.1  # With AdamW, the gradients are a quarter of the state.
+_MIN_BYTES = 2**20  # Copying less takes no measurable time.
+
+
+def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> str | None:
+    """Return advice if the ``applied`` gradients are a large part of a snapshot, and None otherwise.
+
+    The snapshot cannot omit them, because the script may still read them.
+    """
+    shards = filter(has_plain_data, map(local, applied))
+    stale = sum(shard.nbytes for shard in shards if identity(shard) in captured.indices)
+    total = sum(stored.size for stored in captured.description.tensors)
+    if stale < max(_MIN_BYTES, _MIN_SHARE * total):
+        return None
+    return (
+        f"gradients that the optimizer has already applied make up {100 * stale / total:.0f} % of each snapshot and "
+        "checkpoint; unless the script uses them later, call optimizer.zero_grad() directly after optimizer.step() "
+        "(in Lightning, at the end of the optimizer_step hook)"
+    )

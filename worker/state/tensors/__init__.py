@@ -1,0 +1,1 @@
+"""Describes, copies and checksums tensors and the shards of DTensors."""

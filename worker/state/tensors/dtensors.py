@@ -1,0 +1,86 @@
+"""Describes the shards of a DTensor, and copies blocks of data into a rank's shard."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+
+from reknit._utils.errors import StateError
+from reknit.checkpoint.description import ShardGrid, StoredTensor
+from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+
+from . import tensor_bytes
+from .blocks import Block
+
+
+def is_dtensor(tensor: object) -> bool:
+    """Return whether an object is a DTensor, without importing that package."""
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):  # This is much faster, and runs for each saved tensor.
+        return False
+    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """Return this rank's shard of a DTensor, or the tensor itself."""
+    shard: torch.Tensor = tensor.detach().to_local() if is_dtensor(tensor) else tensor
+    return shard
+
+
+def shard_offset(tensor: Any) -> tuple[int, ...]:
+    """Return the position of this rank's shard within a DTensor."""
+    (chunk,) = tensor.__create_chunk_list__()  # The protocol that torch.distributed.checkpoint uses.
+    return tuple(chunk.offsets)
+
+
+def shard_grid(tensor: Any) -> ShardGrid:
+    """Return the ranks that hold the shards of this rank's replica of a DTensor."""
+    mesh = tensor.device_mesh
+    placements = tensor.placements
+    sharded = [axis for axis, placement in enumerate(placements) if hasattr(placement, "dim")]
+    # FSDP divides the shards of tensor parallelism further, and uses another type of placement for that.
+    sharded.sort(key=lambda axis: type(placements[axis]) is not torch.distributed.tensor.Shard)
+    replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
+    coordinate = mesh.get_coordinate() or [0] * mesh.ndim
+    ranks = mesh.mesh.permute(*replicated, *sharded)[tuple(coordinate[axis] for axis in replicated)]
+    splits = tuple((placements[axis].dim, mesh.size(axis)) for axis in sharded)
+    return ShardGrid(splits, tuple(ranks.flatten().tolist()))
+
+
+def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
+    """Return a saved DTensor on the meta device, with the mesh and the placements of ``template``.
+
+    The factory functions of DTensor would allocate on the mesh's device, even for a tensor that belongs on the CPU.
+    """
+    if template is None:
+        raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
+    whole = torch.empty(entry.global_shape, dtype=parse_dtype(entry.dtype), device="meta")
+
+    def wrap(shard: torch.Tensor) -> Any:
+        return torch.distributed.tensor.DTensor.from_local(
+            shard, template.device_mesh, template.placements, shape=whole.shape, stride=whole.stride()
+        )
+
+    (chunk,) = wrap(whole).__create_chunk_list__()  # It depends only on the global shape and on the placements.
+    tensor: torch.Tensor = wrap(whole.new_empty(chunk.sizes))
+    return tensor
+
+
+def sharding(tensor: Any) -> tuple[Any, Any] | None:
+    """Return the mesh and the placements of a DTensor, or None for any other value."""
+    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
+
+
+def own_block(tensor: Any) -> Block:
+    """Return this rank's shard of a DTensor, or the whole of a plain tensor, as a block."""
+    shape = tuple(local(tensor).shape)
+    return Block(shard_offset(tensor), shape) if is_dtensor(tensor) else Block.whole(shape)
+
+
+def copy_overlap(target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block) -> None:
+    """Copy the elements that two plain tensors have in common, given the block that each of them holds."""
+    if target_block == source_block:
+        tensor_bytes.upload(target.detach(), source)
+    elif (common := target_block.intersect(source_block)).numel:
+        tensor_bytes.upload(target.detach()[common.within(target_block)], source[common.within(source_block)])
