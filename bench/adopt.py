@@ -1,7 +1,7 @@
 """Compares public training scripts under torchrun and `reknit run`: `python bench/adopt.py --json`.
 
-Each script of public_scripts.py runs once under each launcher, with three ranks and the same seed. The exit status is 1
-if a script cannot be run or if one of the three comparisons fails.
+Each script of public_scripts.py runs once under each launcher, with three ranks and the same seed.
+The exit status is 1 if a script cannot be run or if one of the three comparisons fails.
 
     same_results          The script prints the same losses and metrics.
     same_file_names       The script leaves the same files.
@@ -46,7 +46,8 @@ class Outcome:
 
     results: list[str]
     file_names: set[str]
-    tensors: dict[tuple[str, str], str]  # The digest of each tensor, by file name and position in the file.
+    # The digest of each tensor, by file name and position in the file.
+    tensors: dict[tuple[str, str], str]
     seconds: float
 
 
@@ -57,7 +58,14 @@ def run(launcher: str, script: Public, clones: Path) -> Outcome:
         RunFailed: If the launcher fails, the script prints no result, or a rank does not train.
         subprocess.TimeoutExpired: If the run does not finish.
     """
-    command = [sys.executable, "-m", *LAUNCHERS[launcher], "--standalone", "--nproc-per-node", str(RANKS)]
+    command = [
+        sys.executable,
+        "-m",
+        *LAUNCHERS[launcher],
+        "--standalone",
+        "--nproc-per-node",
+        str(RANKS),
+    ]
     command += ["--max-restarts", "0", script.script, *script.args]
     with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
         directory, log = Path(path, "script"), Path(path, "output.log")
@@ -68,12 +76,18 @@ def run(launcher: str, script: Public, clones: Path) -> Outcome:
         code = offspring.start(command, tag=launcher, log=log, env=env, cwd=directory).wait(TIMEOUT)
         seconds = time.monotonic() - started
         output, files = log.read_text(errors="replace"), saved_files(directory)
-    results = sorted(re.findall(script.results, output))  # The order in which the ranks print varies.
+    # The order in which the ranks print varies.
+    results = sorted(re.findall(script.results, output))
     if code or not results:
-        raise RunFailed(f"{launcher} exited with code {code} and printed {len(results)} results:\n{output[-2000:]}")
+        raise RunFailed(
+            f"{launcher} exited with code {code} and printed {len(results)} "
+            f"results:\n{output[-2000:]}"
+        )
     if not all(files.get(f"final-parameters-{rank}.pt") for rank in range(RANKS)):
         raise RunFailed(f"not every rank saved its final parameters under {launcher}")
-    tensors = {(name, key): digest for name, digests in files.items() for key, digest in digests.items()}
+    tensors = {
+        (name, key): digest for name, digests in files.items() for key, digest in digests.items()
+    }
     return Outcome(results, set(files), tensors, seconds)
 
 
@@ -92,7 +106,9 @@ def compare(actual: Outcome, expected: Outcome) -> dict[str, Any]:
 def measure(name: str, clones: Path) -> dict[str, Any]:
     """Run one script under both launchers and return its record."""
     script = SCRIPTS[name]
-    if missing := [package for package in script.needs if importlib.util.find_spec(package) is None]:
+    if missing := [
+        package for package in script.needs if importlib.util.find_spec(package) is None
+    ]:
         return {"error": f"the script needs {', '.join(missing)}"}
     try:
         expected = run("torchrun", script, clones)
@@ -108,14 +124,24 @@ def misses(records: dict[str, dict[str, Any]]) -> list[str]:
         if "error" in record:
             found.append(f"{name}: {record['error']}")
         else:
-            found += [f"{name}: {comparison} is false" for comparison in COMPARISONS if not record[comparison]]
+            found += [
+                f"{name}: {comparison} is false"
+                for comparison in COMPARISONS
+                if not record[comparison]
+            ]
     return found
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--clones", type=Path, help="directory with clones of the repositories (default: clone them)")
-    parser.add_argument("--only", default=",".join(SCRIPTS), help="names of scripts, separated by commas")
+    parser.add_argument(
+        "--clones",
+        type=Path,
+        help="directory with clones of the repositories (default: clone them)",
+    )
+    parser.add_argument(
+        "--only", default=",".join(SCRIPTS), help="names of scripts, separated by commas"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON document on stdout")
     args = parser.parse_args()
     records = {}
@@ -125,7 +151,11 @@ def main() -> int:
             print(name, records[name], file=sys.stderr, flush=True)
     missed = misses(records)
     if args.json:
-        print(json.dumps({"scripts": records, "misses": missed, "machine": machine.describe()}, indent=2))
+        print(
+            json.dumps(
+                {"scripts": records, "misses": missed, "machine": machine.describe()}, indent=2
+            )
+        )
     for miss in missed:
         print(f"missed: {miss}", file=sys.stderr)
     return 1 if missed else 0

@@ -1,13 +1,14 @@
 """Measures recovery after all workers of a job are killed at once: `python bench/all_killed.py --json`.
 
-Two nodes with one worker each train a transformer with Adam on 4096 tokens per step, without checkpoints. Once an
-in-memory snapshot exists, all workers receive SIGKILL at a random time. This is repeated several times before the run
-completes. For each kill, the benchmark reports:
+Two nodes with one worker each train a transformer with Adam on 4096 tokens per step, without
+checkpoints. Once an in-memory snapshot exists, all workers receive SIGKILL at a random time. This
+is repeated several times before the run completes. For each kill, the benchmark reports:
 
     next_step_s     Seconds from the kill to the first step that a new worker completes.
     steps_lost      Completed steps that had to be repeated.
 
-`state_hash` holds the hash of the final weights and optimizer state, for this run and for a failure-free run.
+`state_hash` holds the hash of the final weights and optimizer state, for this run and for a
+failure-free run.
 """
 
 from __future__ import annotations
@@ -29,7 +30,14 @@ from harness.job import Job, Log, wait_for
 from harness.offspring import ProcessTracker
 from harness.steplog import Reader, latest_steps, restarted_at
 
-from reknit.events import CheckpointRestored, JobFinished, NodeHeartbeat, WorkerRegistered, WorkerStarted, WorldChanged
+from reknit.events import (
+    CheckpointRestored,
+    JobFinished,
+    NodeHeartbeat,
+    WorkerRegistered,
+    WorkerStarted,
+    WorldChanged,
+)
 
 MAX_SECONDS = 3.0
 """Maximum allowed seconds from the kill to the next completed step."""
@@ -39,12 +47,22 @@ WORKERS = 2
 MOMENT = (2.0, 4.0)
 """Range of the random delay, in seconds, between the end of a recovery and the next kill."""
 WITHIN = 240.0
-STAGES = {"started": WorkerStarted, "registered": WorkerRegistered, "world": WorldChanged, "state": CheckpointRestored}
+STAGES = {
+    "started": WorkerStarted,
+    "registered": WorkerRegistered,
+    "world": WorldChanged,
+    "state": CheckpointRestored,
+}
 """The stages of a recovery, and the event type whose last occurrence completes each stage."""
 
 
-def run(model: str, epochs: int, kills: int, rng: random.Random) -> tuple[str, list[dict[str, Any]]]:
-    """Run one training job. Returns the hash of the final state and the measurements of each kill."""
+def run(
+    model: str, epochs: int, kills: int, rng: random.Random
+) -> tuple[str, list[dict[str, Any]]]:
+    """Run one training job.
+
+    Returns the hash of the final state and the measurements of each kill.
+    """
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
         ProcessTracker() as offspring,
@@ -52,8 +70,19 @@ def run(model: str, epochs: int, kills: int, rng: random.Random) -> tuple[str, l
         home, steps = Path(path, "home"), Path(path, "steps")
         home.mkdir()
         steps.mkdir()
-        args = [str(steps), "--model", model, "--adam", "--micro-batch", "16", "--epochs", str(epochs)]
-        job = Job(offspring, home, "steps_reknit.py", args, nodes=WORKERS, flags=["--last-call", "60"])
+        args = [
+            str(steps),
+            "--model",
+            model,
+            "--adam",
+            "--micro-batch",
+            "16",
+            "--epochs",
+            str(epochs),
+        ]
+        job = Job(
+            offspring, home, "steps_reknit.py", args, nodes=WORKERS, flags=["--last-call", "60"]
+        )
         job.start()
         reader = Reader(steps)
         with job.listening() as (bus, log):
@@ -75,7 +104,9 @@ def _kill(
 ) -> dict[str, Any]:
     def training_pids() -> set[int]:
         alive = set(offspring.alive())
-        pids = {pid for pid, done in latest_steps(reader.look()).items() if pid in alive and done.slots}
+        pids = {
+            pid for pid, done in latest_steps(reader.look()).items() if pid in alive and done.slots
+        }
         return pids if len(pids) == WORKERS and min(copied.values(), default=-1) > 0 else set()
 
     wait_for("all workers training with an in-memory snapshot", training_pids, WITHIN, every=0.1)
@@ -93,7 +124,15 @@ def _kill(
         "steps_lost": before + 1 - first,
         "step": before,
         "stages": {
-            name: round(max(r.time for r in log.received if isinstance(r.event, kind) and at < r.time < again) - at, 3)
+            name: round(
+                max(
+                    r.time
+                    for r in log.received
+                    if isinstance(r.event, kind) and at < r.time < again
+                )
+                - at,
+                3,
+            )
             for name, kind in STAGES.items()
         },
         "load_1m": load,
@@ -105,10 +144,15 @@ def _kill(
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exits with 1 if a recovery takes more than {MAX_SECONDS:g} s, more than {MAX_STEPS_LOST} steps are "
-        "lost, or the final state differs from that of a failure-free run.",
+        epilog=(
+            f"Exits with 1 if a recovery takes more than {MAX_SECONDS:g} s, more than "
+            f"{MAX_STEPS_LOST} steps are lost, or the final state differs from that of a "
+            "failure-free run."
+        ),
     )
-    parser.add_argument("--model", default="language", help="name of a model in workloads/models.py")
+    parser.add_argument(
+        "--model", default="language", help="name of a model in workloads/models.py"
+    )
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--kills", type=int, default=3)
     parser.add_argument("--seed", type=int, default=0)
@@ -125,9 +169,15 @@ def main() -> int:
         "machine": machine.describe(),
     }
     print(
-        json.dumps(found, indent=2) if args.json else f"slowest recovery: {found['next_step_s']} s until the next step"
+        json.dumps(found, indent=2)
+        if args.json
+        else f"slowest recovery: {found['next_step_s']} s until the next step"
     )
-    passed = found["next_step_s"] <= MAX_SECONDS and found["steps_lost"] <= MAX_STEPS_LOST and found["same_state"]
+    passed = (
+        found["next_step_s"] <= MAX_SECONDS
+        and found["steps_lost"] <= MAX_STEPS_LOST
+        and found["same_state"]
+    )
     return 0 if passed else 1
 
 

@@ -1,15 +1,17 @@
 """Compares the latency of reknit's ring all-reduce with gloo's: `python bench/allreduce.py --json`.
 
-The benchmark runs real processes over loopback, with two micro-batches per worker. The ring sums all micro-batches in a
-fixed order, using the same code as the workers; gloo reduces each worker's local sum. The two systems alternate (A B, B
-A, …). Each round waits for an idle machine and records the CPU use of other processes.
+The benchmark runs real processes over loopback, with two micro-batches per worker. The ring sums
+all micro-batches in a fixed order, using the same code as the workers; gloo reduces each worker's
+local sum. The two systems alternate (A B, B A, …). Each round waits for an idle machine and records
+the CPU use of other processes.
 
-The result of a turn is the mean latency of the slowest worker. Each configuration reports the median over its rounds
-(only the undisturbed rounds, if there are at least two) and the median ratio gloo / ring. The exit status is 1 if a
-ratio is below 0.9.
+The result of a turn is the mean latency of the slowest worker. Each configuration reports the
+median over its rounds (only the undisturbed rounds, if there are at least two) and the median ratio
+gloo / ring. The exit status is 1 if a ratio is below 0.9.
 
-With `--tls`, the benchmark instead compares the ring over TLS with the ring over plain TCP, both without shared memory.
-The ratio is then the latency with TLS divided by the latency with TCP, and it has no target.
+With `--tls`, the benchmark instead compares the ring over TLS with the ring over plain TCP, both
+without shared memory. The ratio is then the latency with TLS divided by the latency with TCP, and
+it has no target.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class NoAnswer(Exception):
 class Group:
     """The connected peer processes of one all-reduce implementation, on loopback or each on one of `hosts`.
 
-    `flags` are passed to bench/workloads/reduce_peer.py. Two groups of the same system need different directories.
+    `flags` are passed to bench/workloads/reduce_peer.py. Two groups of the same system need
+    different directories.
     """
 
     def __init__(
@@ -66,17 +69,30 @@ class Group:
     ) -> None:
         self._log = directory / f"{system}.log"
         self._peers: list[Connection] = []
-        listeners = [stack.enter_context(Listener(str(directory / f"{system}{rank}"))) for rank in range(size)]
+        listeners = [
+            stack.enter_context(Listener(str(directory / f"{system}{rank}")))
+            for rank in range(size)
+        ]
         for rank, listener in enumerate(listeners):
-            command = [sys.executable, str(SCRIPTS / "reduce_peer.py"), system, str(directory), str(rank), str(size)]
+            command = [
+                sys.executable,
+                str(SCRIPTS / "reduce_peer.py"),
+                system,
+                str(directory),
+                str(rank),
+                str(size),
+            ]
             offspring.start(
-                [*hosts[rank].prefix, *command, hosts[rank].address, *flags] if hosts else [*command, *flags],
+                [*hosts[rank].prefix, *command, hosts[rank].address, *flags]
+                if hosts
+                else [*command, *flags],
                 tag=system,
                 log=self._log,
                 env={"OMP_NUM_THREADS": "1"},
                 cwd=directory,
             )
-            # This blocks forever if the peer dies before connecting, which is unlikely because it only imports first.
+            # This blocks forever if the peer dies before connecting, which is unlikely because it
+            # only imports first.
             self._peers.append(stack.enter_context(listener.accept()))
         if system == "ring":
             addresses = self._replies()
@@ -84,7 +100,10 @@ class Group:
         self._replies()
 
     def turn(self, floats: int, times: int) -> float:
-        """Run `times` all-reduces and verify the last sum. Returns the slowest peer's milliseconds per all-reduce."""
+        """Run `times` all-reduces and verify the last sum.
+
+        Returns the slowest peer's milliseconds per all-reduce.
+        """
         ms = self.measure(floats, times)
         self._broadcast("check")
         self._replies()  # Verify afterward, so that a fast peer does not disturb the slower ones.
@@ -138,7 +157,10 @@ Round = dict[str, Turn]
 def start_tcp_and_tls_rings(
     size: int, directory: Path, offspring: ProcessTracker, stack: ExitStack
 ) -> dict[str, Group]:
-    """Start one ring over plain TCP and one over TLS. Neither uses shared memory, which would bypass the encryption."""
+    """Start one ring over plain TCP and one over TLS.
+
+    Neither uses shared memory, which would bypass the encryption.
+    """
     secure = directory / "secure"
     authority.create(secure)
     tcp = ["--no-shared-memory"]
@@ -171,24 +193,34 @@ def rounds(
 def cell(workers: int, floats: int, measured: list[Round]) -> dict[str, Any]:
     """Summarize the rounds of one combination of worker count and tensor size.
 
-    The ratio is the latency of the second system in the first round divided by that of the first system.
+    The ratio is the latency of the second system in the first round divided by that of the first
+    system.
     """
     first, second = measured[0]
-    quiet = [entry for entry in measured if max(turn.others for turn in entry.values()) < machine.QUIET]
+    quiet = [
+        entry for entry in measured if max(turn.others for turn in entry.values()) < machine.QUIET
+    ]
     counted = quiet if len(quiet) >= 2 else measured
     found: dict[str, Any] = {"workers": workers, "floats": floats}
     for system in (first, second):
         took = [entry[system].ms for entry in counted]
         found[f"{system}_ms"] = round(statistics.median(took), 3)
         found[f"{system}_ms_min"] = round(min(took), 3)
-    found["ratio"] = round(statistics.median(entry[second].ms / entry[first].ms for entry in counted), 3)
+    found["ratio"] = round(
+        statistics.median(entry[second].ms / entry[first].ms for entry in counted), 3
+    )
     found["quiet_rounds"] = len(quiet)
     found["rounds"] = len(measured)
     return found
 
 
 def measured(
-    workers: list[int], floats: list[int], *, count: int = 5, seconds: float = 0.5, tls: bool = False
+    workers: list[int],
+    floats: list[int],
+    *,
+    count: int = 5,
+    seconds: float = 0.5,
+    tls: bool = False,
 ) -> dict[str, Any]:
     """Measure all combinations of worker count and tensor size, and return the JSON report."""
     document: dict[str, Any] = {"machine": machine.describe(), "cells": []}
@@ -201,7 +233,9 @@ def measured(
             if tls:
                 groups = start_tcp_and_tls_rings(size, Path(path), offspring, stack)
             else:
-                groups = {system: Group(system, size, Path(path), offspring, stack) for system in SYSTEMS}
+                groups = {
+                    system: Group(system, size, Path(path), offspring, stack) for system in SYSTEMS
+                }
             for number in floats:
                 found = cell(size, number, list(rounds(groups, number, count, seconds, offspring)))
                 document["cells"].append(found)
@@ -218,7 +252,8 @@ def measured(
 def misses(found: dict[str, Any]) -> list[str]:
     """Return a message for each configuration whose speed relative to gloo is below the limit."""
     return [
-        f"{entry['ratio']} x gloo with {entry['workers']} workers and {entry['floats']} floats, limit {LIMIT}"
+        f"{entry['ratio']} x gloo with {entry['workers']} workers and {entry['floats']} floats, "
+        f"limit {LIMIT}"
         for entry in found["cells"]
         if entry["ratio"] < LIMIT
     ]
@@ -229,17 +264,30 @@ def _numbers(text: str) -> list[int]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", type=_numbers, default=[2, 4, 8], help="comma-separated worker counts")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument(
-        "--floats", type=_numbers, default=list(FLOATS), help="comma-separated tensor sizes, in elements"
+        "--workers", type=_numbers, default=[2, 4, 8], help="comma-separated worker counts"
+    )
+    parser.add_argument(
+        "--floats",
+        type=_numbers,
+        default=list(FLOATS),
+        help="comma-separated tensor sizes, in elements",
     )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=0.5, help="approximate duration of each measurement")
-    parser.add_argument("--tls", action="store_true", help="compare the ring over TLS with the ring over plain TCP")
+    parser.add_argument(
+        "--seconds", type=float, default=0.5, help="approximate duration of each measurement"
+    )
+    parser.add_argument(
+        "--tls", action="store_true", help="compare the ring over TLS with the ring over plain TCP"
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    found = measured(args.workers, args.floats, count=args.rounds, seconds=args.seconds, tls=args.tls)
+    found = measured(
+        args.workers, args.floats, count=args.rounds, seconds=args.seconds, tls=args.tls
+    )
     print(json.dumps(found, indent=2) if args.json else found["worst"])
     missed = [] if args.tls else misses(found)
     for message in missed:

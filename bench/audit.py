@@ -1,17 +1,19 @@
 """Measures the detection of silent data corruption, and its overhead: `python bench/audit.py --json`.
 
-Three workers train, and one of them has a fault: a flipped bit in a matrix product of its first layer from step 0, the
-same fault from a later step, or two swapped data files. The faulty worker must be identified and evicted within 200
-steps, and the run must continue without it.
+Three workers train, and one of them has a fault: a flipped bit in a matrix product of its first
+layer from step 0, the same fault from a later step, or two swapped data files. The faulty worker
+must be identified and evicted within 200 steps, and the run must continue without it.
 
-A run without faults then measures the overhead of redundant computation, in which every worker periodically computes
-one extra micro-batch. The overhead is the median extra time of such a step as a fraction of the total time. It is
-measured with one micro-batch per worker (the worst case) and with four.
+A run without faults then measures the overhead of redundant computation, in which every worker
+periodically computes one extra micro-batch. The overhead is the median extra time of such a step as
+a fraction of the total time. It is measured with one micro-batch per worker (the worst case) and
+with four.
 
     found    For each fault: the worker that was identified, by which check, and after how many steps.
     cost     For each number of micro-batches per worker: the fraction of the training time.
 
-The exit status is 1 if the wrong worker is identified, none is identified in time, or the overhead exceeds 1%.
+The exit status is 1 if the wrong worker is identified, none is identified in time, or the overhead
+exceeds 1%.
 """
 
 from __future__ import annotations
@@ -106,10 +108,14 @@ def cost(workers: int, slots: int, audits: int) -> dict[str, Any]:
 
 def share(took: Sequence[float]) -> dict[str, Any]:
     """Compute the overhead of redundant computation from the durations of all steps, in seconds."""
-    audited = range(INTERVAL, len(took), INTERVAL)  # The additional early checks are negligible in a long run.
-    plain = statistics.median(seconds for step, seconds in enumerate(took) if step > 10 and not is_audit_due(step))
+    # The additional early checks are negligible in a long run.
+    audited = range(INTERVAL, len(took), INTERVAL)
+    plain = statistics.median(
+        seconds for step, seconds in enumerate(took) if step > 10 and not is_audit_due(step)
+    )
     more = statistics.median(
-        took[step] - statistics.median(took[step - 10 : step] + took[step + 1 : step + 11]) for step in audited
+        took[step] - statistics.median(took[step - 10 : step] + took[step + 1 : step + 11])
+        for step in audited
     )
     return {
         "share": round(max(0.0, more) / (INTERVAL * plain), 5),
@@ -120,11 +126,18 @@ def share(took: Sequence[float]) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
-    parser.add_argument("--only", choices=[*FAULTS, "cost"], help="run only this part of the benchmark")
     parser.add_argument(
-        "--audits", type=int, default=8, help="number of redundantly computed steps on which the overhead is measured"
+        "--only", choices=[*FAULTS, "cost"], help="run only this part of the benchmark"
+    )
+    parser.add_argument(
+        "--audits",
+        type=int,
+        default=8,
+        help="number of redundantly computed steps on which the overhead is measured",
     )
     args = parser.parse_args()
     document: dict[str, Any] = {"machine": machine.describe(), "found": {}, "cost": {}}
@@ -144,14 +157,19 @@ def main() -> int:
             print(f"overhead with {slots} slots per worker …", file=sys.stderr, flush=True)
             document["cost"][str(slots)] = measured = cost(2, slots, args.audits)
             print(f"  {measured}", file=sys.stderr, flush=True)
-            missed += [f"overhead with {slots} slots per worker"] if measured["share"] > MAX_OVERHEAD else []
+            missed += (
+                [f"overhead with {slots} slots per worker"]
+                if measured["share"] > MAX_OVERHEAD
+                else []
+            )
     document["missed"] = missed
     if args.json:
         print(json.dumps(document, indent=2))
     else:
         for fault, found in document["found"].items():
             print(
-                f"{fault}: {', '.join(found.get('named', []))} after {found.get('steps')} steps: {found.get('reason')}"
+                f"{fault}: {', '.join(found.get('named', []))} after {found.get('steps')} steps: "
+                f"{found.get('reason')}"
             )
         for slots, measured in document["cost"].items():
             print(f"{slots} slots per worker: {measured['share']:.2%} of the time")

@@ -1,13 +1,16 @@
 """Measures load balancing across three workers, one of which is three times slower: `python bench/balance.py --json`.
 
-Cgroups limit two workers to one core each and the third to a third of a core, which requires root. On a machine with
-fewer than four cores, all limits shrink proportionally so that the workers do not compete: on two cores they are 0.5,
-0.5 and 0.17. The model is a CNN with 0.55 M parameters, trained on 96 samples per step. Each round has four runs:
+Cgroups limit two workers to one core each and the third to a third of a core, which requires root.
+On a machine with fewer than four cores, all limits shrink proportionally so that the workers do not
+compete: on two cores they are 0.5, 0.5 and 0.17. The model is a CNN with 0.55 M parameters, trained
+on 96 samples per step. Each round has four runs:
 
-1. reknit with a new job. It splits the micro-batches evenly, measures the workers' speeds, and rebalances.
+1. reknit with a new job. It splits the micro-batches evenly, measures the workers' speeds, and
+   rebalances.
 2. reknit with the same job again. It must start with the split that the first run ended with.
 3. DDP over gloo under torchrun, with a third of the batch on each worker.
-4. reknit with three slow workers. It keeps the even split, whose pace the slowest worker sets in any case.
+4. reknit with three slow workers. It keeps the even split, whose pace the slowest worker sets in
+   any case.
 
 The results are:
 
@@ -16,11 +19,12 @@ The results are:
     hash_equal      Whether the first two runs end with bitwise identical weights on all workers.
     remembered      Whether the second run started with the final split of the first run.
 
-With `--simulated`, the model is an MLP and the workers sleep 5 ms per sample (15 ms on the slow one), as if waiting for
-an accelerator. That needs neither root nor an idle machine, but it hides the CPU cost of reknit's own processes.
+With `--simulated`, the model is an MLP and the workers sleep 5 ms per sample (15 ms on the slow
+one), as if waiting for an accelerator. That needs neither root nor an idle machine, but it hides
+the CPU cost of reknit's own processes.
 
-Ratios are medians over the rounds. DDP's ranks run in the same cgroups as reknit's workers. reknit's services and
-agent, and torchrun, are not limited.
+Ratios are medians over the rounds. DDP's ranks run in the same cgroups as reknit's workers.
+reknit's services and agent, and torchrun, are not limited.
 """
 
 from __future__ import annotations
@@ -44,7 +48,10 @@ from harness.steplog import Reader, StepRecord
 BAR = 1.4
 """Minimum required speedup over both the even split and DDP."""
 SHARES = tuple(share * min(1.0, machine.cores() / 4) for share in (1, 1, 1 / 3))
-"""CPU limit of each worker, in cores. The slow worker is last, so an even split never gives it an extra slot."""
+"""CPU limit of each worker, in cores.
+
+The slow worker is last, so an even split never gives it an extra slot.
+"""
 WITHIN = 240.0
 WARM = 4
 """Number of warmup steps that are ignored after each change of the split."""
@@ -53,12 +60,16 @@ EVEN = 4
 SIMULATED_SAMPLE_SECONDS = 0.005
 """Seconds per sample when computation is simulated."""
 UNCHECKED = 3
-"""The first step without redundant computation, in which each worker computes only its assigned micro-batches."""
+"""The first step without redundant computation, in which each worker computes only its assigned
+micro-batches.
+"""
 IDLE_TIMEOUT = 20.0
 """Maximum seconds that a run waits for an idle machine."""
 
 
-def turn(offspring: ProcessTracker, home: Path, name: str, groups: Sequence[Path], steps: int) -> Path:
+def turn(
+    offspring: ProcessTracker, home: Path, name: str, groups: Sequence[Path], steps: int
+) -> Path:
     """Train one system for `steps` steps, and return the directory with the workers' step logs.
 
     Raises:
@@ -76,34 +87,56 @@ def turn(offspring: ProcessTracker, home: Path, name: str, groups: Sequence[Path
     if name == "even":
         args.append("--all-slow")
     if name == "ddp":
-        command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(len(SHARES))]
+        command = [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--nproc-per-node",
+            str(len(SHARES)),
+        ]
         command += [str(SCRIPTS / "steps_uneven.py"), *args, "--ddp"]
         env = {"OMP_NUM_THREADS": "1"}
-        process = offspring.start(command, tag="ddp", log=home / "printed.log", env=env, cwd=directory)
+        process = offspring.start(
+            command, tag="ddp", log=home / "printed.log", env=env, cwd=directory
+        )
         wait_for("the end of DDP", lambda: process.poll() is not None, WITHIN, every=0.1)
         code = process.returncode
     else:
         # The slow worker also starts slowly, so the other workers must wait for it.
-        job = Job(offspring, home, "steps_uneven.py", args, workers=len(SHARES), flags=["--last-call", str(WITHIN)])
+        job = Job(
+            offspring,
+            home,
+            "steps_uneven.py",
+            args,
+            workers=len(SHARES),
+            flags=["--last-call", str(WITHIN)],
+        )
         job.start()
         code = job.wait(WITHIN)
     if code:
         raise NotInTime(f"{name} exited with status {code}")
-    print(f"{name}: (slots, steps per second) {stretches(slow_worker_steps(directory))}", file=sys.stderr, flush=True)
+    print(
+        f"{name}: (slots, steps per second) {stretches(slow_worker_steps(directory))}",
+        file=sys.stderr,
+        flush=True,
+    )
     return directory
 
 
 def stretches(done: Sequence[StepRecord]) -> list[tuple[int, float]]:
     """Return `(slots, steps per second)` for each sequence of steps in which a worker had the same number of slots.
 
-    Warmup steps and very short sequences are ignored. So are isolated steps with a different count, which come from
-    redundant computation.
+    Warmup steps and very short sequences are ignored. So are isolated steps with a different count,
+    which come from redundant computation.
     """
     ordered = sorted(done, key=lambda record: record.step)
     counts = [record.slots for record in ordered]
     usual = [statistics.median_low(counts[max(0, i - 2) : i + 3]) for i in range(len(counts))]
     found = []
-    for slots, steps in itertools.groupby(zip(usual, ordered, strict=True), key=lambda pair: pair[0]):
+    for slots, steps in itertools.groupby(
+        zip(usual, ordered, strict=True), key=lambda pair: pair[0]
+    ):
         times = [record.time for _, record in steps][WARM:]
         if len(times) > WARM:
             found.append((slots, (len(times) - 1) / (times[-1] - times[0])))
@@ -112,7 +145,11 @@ def stretches(done: Sequence[StepRecord]) -> list[tuple[int, float]]:
 
 def slow_worker_steps(directory: Path) -> list[StepRecord]:
     """Return the step records of the worker with the lowest CPU limit."""
-    return [record for record in Reader(directory).look() if record.worker.endswith(f"-{len(SHARES) - 1}")]
+    return [
+        record
+        for record in Reader(directory).look()
+        if record.worker.endswith(f"-{len(SHARES) - 1}")
+    ]
 
 
 def run_round(steps: int, *, simulated: bool) -> dict[str, Any]:
@@ -130,7 +167,9 @@ def run_round(steps: int, *, simulated: bool) -> dict[str, Any]:
         home = Path(path) / "home"
         home.mkdir()
         try:
-            directories = {name: turn(offspring, home, name, groups[:3], steps) for name in ("first", "again")}
+            directories = {
+                name: turn(offspring, home, name, groups[:3], steps) for name in ("first", "again")
+            }
             directories["ddp"] = turn(offspring, home, "ddp", groups[:3], steps // 3)
             (home := Path(path) / "another-home").mkdir()  # It has no remembered speeds.
             directories["even"] = turn(offspring, home, "even", groups[2:], steps // 3)
@@ -139,16 +178,29 @@ def run_round(steps: int, *, simulated: bool) -> dict[str, Any]:
             raise
         steps_of = {name: slow_worker_steps(directory) for name, directory in directories.items()}
         first, again, ddp, even = map(stretches, steps_of.values())
-        initial_slots = next(record.slots for record in steps_of["again"] if record.step == UNCHECKED)
+        initial_slots = next(
+            record.slots for record in steps_of["again"] if record.step == UNCHECKED
+        )
         if not (first and again and ddp and even) or first[-1][0] == EVEN or even[0][0] != EVEN:
-            raise NotInTime(f"only the uneven workers must be rebalanced: {first}, {again}, {ddp}, {even}")
-        hashes = [file.read_text() for name in ("first", "again") for file in directories[name].glob("*.final")]
+            raise NotInTime(
+                f"only the uneven workers must be rebalanced: {first}, {again}, {ddp}, {even}"
+            )
+        hashes = [
+            file.read_text()
+            for name in ("first", "again")
+            for file in directories[name].glob("*.final")
+        ]
         return {
             "ratio_vs_even": first[-1][1] / even[0][1],
             "ratio_vs_ddp": again[-1][1] / ddp[-1][1],
             "hash_equal": len(hashes) == 2 * len(SHARES) and len(set(hashes)) == 1,
             "remembered": initial_slots == first[-1][0],
-            "steps_per_s": {"even": even[0][1], "balanced": first[-1][1], "again": again[-1][1], "ddp": ddp[-1][1]},
+            "steps_per_s": {
+                "even": even[0][1],
+                "balanced": first[-1][1],
+                "again": again[-1][1],
+                "ddp": ddp[-1][1],
+            },
         }
 
 
@@ -179,19 +231,30 @@ def main() -> int:
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
-        "--steps", type=int, default=90, help="training steps in the first two runs; the others have a third"
+        "--steps",
+        type=int,
+        default=90,
+        help="training steps in the first two runs; the others have a third",
     )
     parser.add_argument(
-        "--simulated", action="store_true", help="simulate computation by sleeping, which does not require cgroups"
+        "--simulated",
+        action="store_true",
+        help="simulate computation by sleeping, which does not require cgroups",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     try:
-        found = document([run_round(args.steps, simulated=args.simulated) for _ in range(args.rounds)])
+        found = document(
+            [run_round(args.steps, simulated=args.simulated) for _ in range(args.rounds)]
+        )
     except (NoControlGroups, NotInTime) as error:
         print(f"nothing was measured: {error}", file=sys.stderr)
         return 1
-    print(json.dumps(found, indent=2) if args.json else {name: found[name] for name in list(found)[:4]})
+    print(
+        json.dumps(found, indent=2)
+        if args.json
+        else {name: found[name] for name in list(found)[:4]}
+    )
     for miss in misses(found):
         print(f"missed: {miss}", file=sys.stderr)
     return 1 if misses(found) else 0

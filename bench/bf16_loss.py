@@ -1,7 +1,8 @@
 """Compares the training loss with fp32 and with bf16 gradients: `python bench/bf16_loss.py --json`.
 
-The benchmark trains examples/charlm.py twice under `reknit run`, with the same seed and samples, and draws both loss
-curves as an SVG. The exit status is 1 if the mean losses of the last 20 steps differ by more than 5%.
+The benchmark trains examples/charlm.py twice under `reknit run`, with the same seed and samples,
+and draws both loss curves as an SVG. The exit status is 1 if the mean losses of the last 20 steps
+differ by more than 5%.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ STROKES = {
     "fp32": 'stroke="#1f6feb" stroke-width="3"',
     "bf16": 'stroke="#f0883e" stroke-width="1.5" stroke-dasharray="5 3"',
 }
-"""The style of each curve. The second is thin and dashed, so that both stay visible where they coincide."""
+"""The style of each curve.
+
+The second is thin and dashed, so that both stay visible where they coincide.
+"""
 
 
 def train(dtype: str, slots: int, epochs: int) -> list[float]:
@@ -45,7 +49,9 @@ def train(dtype: str, slots: int, epochs: int) -> list[float]:
         printed = re.findall(r"step (\d+): loss (\S+)", job.log_file.read_text(errors="replace"))
         losses = {int(step): float(loss) for step, loss in printed}
         if code or not losses or max(losses) != len(losses) - 1:
-            raise RuntimeError(f"the {dtype} job failed or did not print the loss of every step:\n{job.printed()}")
+            raise RuntimeError(
+                f"the {dtype} job failed or did not print the loss of every step:\n{job.printed()}"
+            )
     return [losses[step] for step in sorted(losses)]
 
 
@@ -53,7 +59,8 @@ def draw(curves: dict[str, list[float]]) -> str:
     """Return the loss curves as an SVG document."""
     losses = [loss for curve in curves.values() for loss in curve]
     steps = max(map(len, curves.values()))
-    low, high = math.floor(2 * min(losses)), math.floor(2 * max(losses)) + 1  # In halves, the spacing of the grid.
+    # In halves, the spacing of the grid.
+    low, high = math.floor(2 * min(losses)), math.floor(2 * max(losses)) + 1
 
     def x(step: int) -> str:
         return f"{LEFT + step / steps * (WIDTH - LEFT - 10):.1f}"
@@ -66,8 +73,12 @@ def draw(curves: dict[str, list[float]]) -> str:
         f'<text x="{WIDTH - 10}" y="{HEIGHT - 4}" text-anchor="end">step</text>',
     ]
     for loss in (half / 2 for half in range(low, high + 1)):
-        body.append(f'<path d="M{LEFT} {y(loss)}H{WIDTH - 10}" stroke="#888" stroke-opacity="0.3"/>')
-        body.append(f'<text x="{LEFT - 8}" y="{y(loss)}" dy="4" text-anchor="end">{loss:.1f}</text>')
+        body.append(
+            f'<path d="M{LEFT} {y(loss)}H{WIDTH - 10}" stroke="#888" stroke-opacity="0.3"/>'
+        )
+        body.append(
+            f'<text x="{LEFT - 8}" y="{y(loss)}" dy="4" text-anchor="end">{loss:.1f}</text>'
+        )
     body += [
         f'<text x="{x(step)}" y="{HEIGHT - MARGIN + 16}" text-anchor="middle">{step}</text>'
         for step in range(0, steps, 10 * math.ceil(steps / 100))
@@ -87,10 +98,14 @@ def draw(curves: dict[str, list[float]]) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--slots", type=int, default=8, help="micro-batches per step")
     parser.add_argument("--epochs", type=int, default=4)
-    parser.add_argument("--image", type=Path, default=ROOT / "docs/images/bf16-loss.svg", help="SVG file to write")
+    parser.add_argument(
+        "--image", type=Path, default=ROOT / "docs/images/bf16-loss.svg", help="SVG file to write"
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     curves = {dtype: train(dtype, args.slots, args.epochs) for dtype in STROKES}
@@ -100,14 +115,19 @@ def main() -> int:
     report = {
         "final_loss": {dtype: round(loss, 5) for dtype, loss in final.items()},
         "relative_difference": round(difference, 6),
-        "largest_step_difference": round(max(abs(a - b) for a, b in zip(*curves.values(), strict=True)), 5),
+        "largest_step_difference": round(
+            max(abs(a - b) for a, b in zip(*curves.values(), strict=True)), 5
+        ),
         "steps": len(curves["fp32"]),
         "slots": args.slots,
         "machine": machine.describe(),
     }
     print(json.dumps(report, indent=2) if args.json else report["final_loss"])
     if difference > LIMIT:
-        print(f"missed: the final losses differ by {difference:.1%}, above the limit of {LIMIT:.0%}", file=sys.stderr)
+        print(
+            f"missed: the final losses differ by {difference:.1%}, above the limit of {LIMIT:.0%}",
+            file=sys.stderr,
+        )
     return int(difference > LIMIT)
 
 

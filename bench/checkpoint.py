@@ -1,7 +1,8 @@
 """Measures the training stall and latency of checkpoints: `python bench/checkpoint.py --mb 400 --json`.
 
-The same model and Adam optimizer train in one process in both modes of reknit, and in plain loops that save with
-`torch.distributed.checkpoint.async_save` (DCP), `torch.save` and safetensors. Each system runs in a new process.
+The same model and Adam optimizer train in one process in both modes of reknit, and in plain loops
+that save with `torch.distributed.checkpoint.async_save` (DCP), `torch.save` and safetensors. Each
+system runs in a new process.
 
     stall_ms       Total extra time of the steps after a save.
     durable_ms     Time from the end of the saved step until the checkpoint is complete on disk.
@@ -38,19 +39,31 @@ SYSTEMS = ("reknit", "reknit_restart", "dcp", "torch_save", "safetensors")
 """`reknit` is ring mode."""
 PARTS = (*SYSTEMS, "overhead")
 STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
-"""Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput loss in percent."""
-LIMITS = (("reknit", "stall_ms", STALL), ("reknit", "durable_ms", DURABLE), ("reknit_restart", "stall_ms", STALL))
+"""Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput
+loss in percent.
+"""
+LIMITS = (
+    ("reknit", "stall_ms", STALL),
+    ("reknit", "durable_ms", DURABLE),
+    ("reknit_restart", "stall_ms", STALL),
+)
 WINDOW = 10
-"""Number of steps after a save that can be slowed down by it. The remaining steps are the baseline."""
+"""Number of steps after a save that can be slowed down by it.
+
+The remaining steps are the baseline.
+"""
 WITHIN = 400.0
 Turn = dict[str, list[float]]
 
 
-def cost(ended: Sequence[float], saves: Sequence[int], window: int, baseline_steps: int) -> tuple[float, float]:
+def cost(
+    ended: Sequence[float], saves: Sequence[int], window: int, baseline_steps: int
+) -> tuple[float, float]:
     """Return the total extra seconds of the steps after a save, and the duration of a normal step.
 
-    The machine's speed drifts by more than the effect being measured, and some steps include redundant computation.
-    Each save is therefore compared with the steps around it, using the median at each offset after a save.
+    The machine's speed drifts by more than the effect being measured, and some steps include
+    redundant computation. Each save is therefore compared with the steps around it, using the
+    median at each offset after a save.
 
     Args:
         ended: The end time of each step.
@@ -60,15 +73,24 @@ def cost(ended: Sequence[float], saves: Sequence[int], window: int, baseline_ste
     """
     took = [math.nan, *(later - earlier for earlier, later in itertools.pairwise(ended))]
     usual = {
-        at: statistics.median(took[at - baseline_steps : at] + took[at + window : at + window + baseline_steps])
+        at: statistics.median(
+            took[at - baseline_steps : at] + took[at + window : at + window + baseline_steps]
+        )
         for at in saves
     }
-    longer = sum(statistics.median(took[at + later] - usual[at] for at in saves) for later in range(window))
+    longer = sum(
+        statistics.median(took[at + later] - usual[at] for at in saves) for later in range(window)
+    )
     return longer, statistics.median(usual.values())
 
 
-def train(system: str, directory: Path, offspring: ProcessTracker, args: Sequence[str], workers: int) -> dict[str, Any]:
-    """Train one system to completion. Returns the end time of each step and the time each save became durable."""
+def train(
+    system: str, directory: Path, offspring: ProcessTracker, args: Sequence[str], workers: int
+) -> dict[str, Any]:
+    """Train one system to completion.
+
+    Returns the end time of each step and the time each save became durable.
+    """
     log = directory / "printed.log"
     durable: dict[int, float] = {}
     if system.startswith("reknit"):
@@ -84,8 +106,17 @@ def train(system: str, directory: Path, offspring: ProcessTracker, args: Sequenc
         )
         job.start()
         with job.listening() as (_, event_log):
-            wait_for("the end of the training", lambda: len([*directory.glob("*.ended")]) == workers, WITHIN, every=0.1)
-            durable = {r.event.step: r.time for r in event_log.received if isinstance(r.event, CheckpointCommitted)}
+            wait_for(
+                "the end of the training",
+                lambda: len([*directory.glob("*.ended")]) == workers,
+                WITHIN,
+                every=0.1,
+            )
+            durable = {
+                r.event.step: r.time
+                for r in event_log.received
+                if isinstance(r.event, CheckpointCommitted)
+            }
         job.wait(WITHIN)
     else:
         process = offspring.start(
@@ -99,7 +130,9 @@ def train(system: str, directory: Path, offspring: ProcessTracker, args: Sequenc
     try:
         timings = json.loads(next(directory.glob("*.ended")).read_text())
     except StopIteration:
-        raise NotInTime(f"{system} did not train: {log.read_text(errors='replace')[-2000:]}") from None
+        raise NotInTime(
+            f"{system} did not train: {log.read_text(errors='replace')[-2000:]}"
+        ) from None
     return {"durable": durable} | timings
 
 
@@ -112,14 +145,36 @@ def turn(system: str, mb: int, saves: int) -> Turn:
         ProcessTracker() as offspring,
     ):
         directory = Path(path)
-        args = ["--system", system, "--mb", str(mb), "--every", str(every), "--steps", str(every * (saves + 1))]
+        args = [
+            "--system",
+            system,
+            "--mb",
+            str(mb),
+            "--every",
+            str(every),
+            "--steps",
+            str(every * (saves + 1)),
+        ]
         timings = train(system, directory, offspring, args, 1)
-        durable = {int(step): at for step, at in timings["durable"].items() if int(step) < every * (saves + 1)}
+        durable = {
+            int(step): at
+            for step, at in timings["durable"].items()
+            if int(step) < every * (saves + 1)
+        }
         files = sorted((directory / "jobs" / NAME / "checkpoints" / NAME).glob("step-*")) or sorted(
             directory.glob("saved-*")
         )
-        command = [sys.executable, str(SCRIPTS / "saving.py"), str(directory), *args[:4], "--restore", str(files[-1])]
-        process = offspring.start(command, tag="restore", log=directory / "printed.log", env={}, cwd=directory)
+        command = [
+            sys.executable,
+            str(SCRIPTS / "saving.py"),
+            str(directory),
+            *args[:4],
+            "--restore",
+            str(files[-1]),
+        ]
+        process = offspring.start(
+            command, tag="restore", log=directory / "printed.log", env={}, cwd=directory
+        )
         wait_for("the restore", lambda: process.poll() is not None, WITHIN, every=0.05)
         return {
             "stall_ms": [1e3 * cost(timings["ended"], [*durable], WINDOW, every - WINDOW)[0]],
@@ -135,7 +190,16 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
         NotInTime: If the disk is so slow that no undisturbed steps remain between checkpoints.
     """
     steps = WINDOW * (saves + 2)
-    args = ["--system", "reknit", "--every", str(WINDOW), "--steps", str(steps), "--slots", str(workers)]
+    args = [
+        "--system",
+        "reknit",
+        "--every",
+        str(WINDOW),
+        "--steps",
+        str(steps),
+        "--slots",
+        str(workers),
+    ]
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
         ProcessTracker() as offspring,
@@ -144,7 +208,9 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
         timings = train("reknit", Path(path), offspring, args, workers)
         stolen = psutil.cpu_times().steal - stolen
     ended = timings["ended"]
-    durable = {step: at for step, at in timings["durable"].items() if WINDOW < step <= steps - WINDOW}
+    durable = {
+        step: at for step, at in timings["durable"].items() if WINDOW < step <= steps - WINDOW
+    }
     if 2 * sum(at < ended[step - 1 + WINDOW // 2] for step, at in durable.items()) <= saves:
         raise NotInTime(f"most checkpoints were not on disk within {WINDOW // 2} steps")
     longer, usual = cost(ended, [*durable], WINDOW // 2, WINDOW // 2)
@@ -158,25 +224,37 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
 def misses(found: Mapping[str, Any]) -> list[str]:
     """Return a message for each target that the measured parts miss."""
     missed = [
-        f"{name}: {found[system][name]} with {system} and {found['dcp'][name]} with DCP; the limit is {limit} x"
+        f"{name}: {found[system][name]} with {system} and {found['dcp'][name]} with DCP; the "
+        f"limit is {limit} x"
         for system, name, limit in LIMITS
         if {system, "dcp"} <= found.keys() and not found[system][name] <= limit * found["dcp"][name]
     ]
     if "overhead_pct" in found and not found["overhead_pct"] <= OVERHEAD:
-        missed.append(f"a checkpoint every {WINDOW} steps costs {found['overhead_pct']}%; the limit is {OVERHEAD}%")
+        missed.append(
+            f"a checkpoint every {WINDOW} steps costs {found['overhead_pct']}%; the limit is "
+            f"{OVERHEAD}%"
+        )
     return missed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        description=(__doc__ or "").splitlines()[0], epilog="The exit status is 1 if a target is missed."
+        description=(__doc__ or "").splitlines()[0],
+        epilog="The exit status is 1 if a target is missed.",
     )
     parser.add_argument("--mb", type=int, default=400, help="size of the training state in MB")
     parser.add_argument(
-        "--saves", type=int, default=10, help="saves per run; with fewer than the default, the stall is mostly noise"
+        "--saves",
+        type=int,
+        default=10,
+        help="saves per run; with fewer than the default, the stall is mostly noise",
     )
     parser.add_argument(
-        "--only", nargs="+", choices=PARTS, default=PARTS, help="parts to measure; the systems' targets need dcp"
+        "--only",
+        nargs="+",
+        choices=PARTS,
+        default=PARTS,
+        help="parts to measure; the systems' targets need dcp",
     )
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
@@ -194,9 +272,16 @@ def main() -> int:
     }
     if "overhead" in args.only:
         lost = {workers: overhead(workers, args.saves) for workers in (1, 2)}
-        found |= {"overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"], "overhead_by_workers": lost}
+        found |= {
+            "overhead_pct": lost[2 if machine.cores() > 2 else 1]["pct"],
+            "overhead_by_workers": lost,
+        }
     missed = misses(found)
-    print(json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2) if args.json else found)
+    print(
+        json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2)
+        if args.json
+        else found
+    )
     for miss in missed:
         print(f"missed: {miss}", file=sys.stderr)
     return 1 if missed else 0

@@ -1,11 +1,13 @@
 """Measures the traffic between device and host in ring mode, on a fake accelerator: `python bench/device.py --json`.
 
-Two workers train with 8 slots in blocks of 4. For each transport, the report has the bytes that are copied per step and
-worker, in units of the gradient size, and how often per step the host waits for results of the device. It shows the
-higher value of the two workers. DDP copies one gradient size each way over gloo, and nothing over NCCL.
+Two workers train with 8 slots in blocks of 4. For each transport, the report has the bytes that are
+copied per step and worker, in units of the gradient size, and how often per step the host waits for
+results of the device. It shows the higher value of the two workers. DDP copies one gradient size
+each way over gloo, and nothing over NCCL.
 
-The device transport uses gloo in place of NCCL. With each transport, a further run survives a killed worker, a join, a
-stop and a resume. All runs must end with the weights of a single process on the CPU.
+The device transport uses gloo in place of NCCL. With each transport, a further run survives a
+killed worker, a join, a stop and a resume. All runs must end with the weights of a single process
+on the CPU.
 
 The exit status is 1 if the weights differ or a value exceeds its limit.
 """
@@ -31,7 +33,8 @@ SCRIPT = "on_device.py"
 TRANSPORTS = {"tcp": "tcp", "device": "gloo"}
 LIMITS = {
     "tcp": {"to_host": 1.1, "to_device": 1.1, "syncs": 1},
-    "device": {"to_host": 0.05, "to_device": 0.05, "syncs": 2},  # The ring thread also waits, for the all-reduce.
+    # The ring thread also waits, for the all-reduce.
+    "device": {"to_host": 0.05, "to_device": 0.05, "syncs": 2},
 }
 Result = dict[str, Any]
 
@@ -42,10 +45,22 @@ def results(directory: Path) -> list[Result]:
 
 def make_job(offspring: ProcessTracker, directory: Path, transport: str, *args: str) -> Job:
     (directory / "home").mkdir(exist_ok=True)
-    # Snapshots are limited to a share of the training time, rather than to a number of bytes per step.
-    flags = ("--transport", transport, "--last-call", "60", *(() if args else ("--snapshot-memory", "1")))
+    # Snapshots are limited to a share of the training time, rather than to a number of bytes per
+    # step.
+    flags = (
+        "--transport",
+        transport,
+        "--last-call",
+        "60",
+        *(() if args else ("--snapshot-memory", "1")),
+    )
     return Job(
-        offspring, directory / "home", SCRIPT, [str(directory), "--device", "fake", *args], workers=2, flags=flags
+        offspring,
+        directory / "home",
+        SCRIPT,
+        [str(directory), "--device", "fake", *args],
+        workers=2,
+        flags=flags,
     )
 
 
@@ -72,12 +87,20 @@ def run_with_failures(directory: Path, transport: str) -> list[Result]:
         job = make_job(offspring, directory, transport, "--faults")
         job.start()
         with job.listening() as (bus, log):
-            wait_for("the recovery", lambda: (directory / "died").exists() and log.of(RingRecovered), WITHIN)
+            wait_for(
+                "the recovery",
+                lambda: (directory / "died").exists() and log.of(RingRecovered),
+                WITHIN,
+            )
             Stage(bus, log, [], job).trains(2)
         job.stop(WITHIN)
         job.start()
         with job.listening() as (_, log):
-            wait_for("the resume", lambda: any(event.step for event in log.of(CheckpointRestored)), WITHIN)
+            wait_for(
+                "the resume",
+                lambda: any(event.step for event in log.of(CheckpointRestored)),
+                WITHIN,
+            )
         (directory / "go").touch()
         return finish(job, directory)
 
@@ -91,7 +114,11 @@ def measure() -> dict[str, Any]:
             traffic = [worker["traffic"] for worker in workers]
             report[name] = {key: round(max(each[key] for each in traffic), 3) for key in traffic[0]}
             finals += workers + run_with_failures(Path(tempfile.mkdtemp(dir=root)), transport)
-    return {"identical": len({final["sha256"] for final in finals}) == 1, **report, "machine": machine.describe()}
+    return {
+        "identical": len({final["sha256"] for final in finals}) == 1,
+        **report,
+        "machine": machine.describe(),
+    }
 
 
 def misses(report: dict[str, Any]) -> list[str]:
@@ -103,7 +130,9 @@ def misses(report: dict[str, Any]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     report = measure()

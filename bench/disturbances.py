@@ -1,13 +1,16 @@
 """Applies the same disturbances to a job in restart mode and to a job under torchrun, and compares the outcomes.
 
-Both launchers get the same torchrun flags and keep their default timeouts. Each node is a network namespace with one
-rank. Under torchrun, the script does not use reknit, and saves its own checkpoint every 100 steps (20 s).
+Both launchers get the same torchrun flags and keep their default timeouts. Each node is a network
+namespace with one rank. Under torchrun, the script does not use reknit, and saves its own
+checkpoint every 100 steps (20 s).
 
-For a disturbance that is shorter than the timeout for unresponsive nodes, the benchmark fails if reknit restarts where
-torchrun does not, or loses more steps. It also fails if reknit does not survive a case, if storage trouble stops its
-training, or if a disturbance has no effect. The logs are then kept. docs/benchmarks.md describes the method.
+For a disturbance that is shorter than the timeout for unresponsive nodes, the benchmark fails if
+reknit restarts where torchrun does not, or loses more steps. It also fails if reknit does not
+survive a case, if storage trouble stops its training, or if a disturbance has no effect. The logs
+are then kept. docs/benchmarks.md describes the method.
 
-The benchmark needs root, iproute2 and libfuse 2. All cases together take about 25 minutes on two cores.
+The benchmark needs root, iproute2 and libfuse 2. All cases together take about 25 minutes on two
+cores.
 """
 
 from __future__ import annotations
@@ -45,11 +48,27 @@ def parse_arguments() -> argparse.Namespace:
         epilog="cases:\n" + "\n".join(f"  {name:24}{text}" for name, text in DESCRIPTIONS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--only", nargs="+", action="extend", metavar="CASE", help="run only these cases")
-    parser.add_argument("--parallel", type=int, default=6, help="concurrent cases, with about 2 GiB each (default: 6)")
-    parser.add_argument("--json", action="store_true", help="print the results as JSON instead of a Markdown table")
-    parser.add_argument("--keep-logs", action="store_true", help="keep the logs even if no case fails")
-    parser.add_argument("--table", type=Path, metavar="FILE", help="only print the table for a stored output of --json")
+    parser.add_argument(
+        "--only", nargs="+", action="extend", metavar="CASE", help="run only these cases"
+    )
+    parser.add_argument(
+        "--parallel",
+        type=int,
+        default=6,
+        help="concurrent cases, with about 2 GiB each (default: 6)",
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print the results as JSON instead of a Markdown table"
+    )
+    parser.add_argument(
+        "--keep-logs", action="store_true", help="keep the logs even if no case fails"
+    )
+    parser.add_argument(
+        "--table",
+        type=Path,
+        metavar="FILE",
+        help="only print the table for a stored output of --json",
+    )
     args = parser.parse_args()
     names = ",".join(args.only or CASES).split(",")
     if unknown := [name for name in names if name not in CASES]:
@@ -71,7 +90,11 @@ async def measure(cases: list[Case], parallel: int, directory: Path) -> list[Row
 def main() -> int:
     args = parse_arguments()
     if args.table is not None:
-        print(markdown_table(msgspec.json.decode(args.table.read_bytes(), type=list[Row]), DESCRIPTIONS))
+        print(
+            markdown_table(
+                msgspec.json.decode(args.table.read_bytes(), type=list[Row]), DESCRIPTIONS
+            )
+        )
         return 0
     try:
         own_network("--mount")
@@ -89,7 +112,9 @@ def main() -> int:
             print(json.dumps([dataclasses.asdict(row) for row in rows], indent=2))
         else:
             print(markdown_table(rows, DESCRIPTIONS))
-        missed = [f"{row.case}: {miss}" for row in rows for miss in misses(row, CASES[row.case].target)]
+        missed = [
+            f"{row.case}: {miss}" for row in rows for miss in misses(row, CASES[row.case].target)
+        ]
         for miss in missed:
             print(f"missed: {miss}", file=sys.stderr)
         keep_logs = args.keep_logs or bool(missed)
@@ -98,7 +123,10 @@ def main() -> int:
         return 130
     finally:
         if keep_logs:
-            print(f"the logs are in {directory}, where timeline.log names the jobs of each case", file=sys.stderr)
+            print(
+                f"the logs are in {directory}, where timeline.log names the jobs of each case",
+                file=sys.stderr,
+            )
         else:
             shutil.rmtree(directory)
 

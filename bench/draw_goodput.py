@@ -3,7 +3,8 @@
     python bench/goodput.py --json > goodput.json
     python bench/draw_goodput.py goodput.json docs/images/goodput.svg
 
-A flat part of a line is a stall, and a drop is a rollback. The dashed line is the capacity of the existing nodes.
+A flat part of a line is a stall, and a drop is a rollback. The dashed line is the capacity of the
+existing nodes.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ EVENTS = {"kill": ("node killed", RED), "notice": ("notice", RED), "return": ("n
 
 def draw(report: dict[str, Any]) -> str:
     """Return the chart as an SVG document."""
-    trace = Trace(**report["trace"] | {"events": tuple(Event(**event) for event in report["trace"]["events"])})
+    trace = Trace(
+        **report["trace"] | {"events": tuple(Event(**event) for event in report["trace"]["events"])}
+    )
     capacity = [trace.capacity(second) for second in range(int(trace.seconds) + 1)]
 
     def x(seconds: float) -> str:
@@ -60,18 +63,40 @@ def draw(report: dict[str, Any]) -> str:
     for tick in range(0, int(trace.seconds) + 1, TICK):
         body.append(f'<text x="{x(tick)}" y="{BOTTOM + 24}" text-anchor="middle">{tick} s</text>')
         if tick <= capacity[-1]:
-            body.append(f'<text x="{LEFT - 8}" y="{y(tick)}" dy="4" text-anchor="end">{tick}</text>')
+            body.append(
+                f'<text x="{LEFT - 8}" y="{y(tick)}" dy="4" text-anchor="end">{tick}</text>'
+            )
     for event in trace.events:
         label, color = EVENTS[event.kind]
         body.append(f'<path d="M{x(event.at)} {TOP - 6}V{BOTTOM}" stroke="{color}" opacity="0.4"/>')
-        body.append(f'<text x="{x(event.at)}" y="{TOP - 12}" text-anchor="middle" fill="{color}">{label}</text>')
+        body.append(
+            f'<text x="{x(event.at)}" y="{TOP - 12}" text-anchor="middle" fill="{color}">{label}</text>'
+        )
     body.append(
-        curve(1, "available capacity", report["upper_bound"], capacity, f'stroke="{GRAY}" stroke-dasharray="4"')
+        curve(
+            1,
+            "available capacity",
+            report["upper_bound"],
+            capacity,
+            f'stroke="{GRAY}" stroke-dasharray="4"',
+        )
     )
-    measured = {name: results for name, results in report["systems"].items() if "goodput" in results}
-    for row, name in enumerate(sorted(measured, key=lambda name: -measured[name]["goodput"]), start=2):
+    measured = {
+        name: results for name, results in report["systems"].items() if "goodput" in results
+    }
+    for row, name in enumerate(
+        sorted(measured, key=lambda name: -measured[name]["goodput"]), start=2
+    ):
         label, color = SYSTEMS[name]
-        body.append(curve(row, label, measured[name]["goodput"], measured[name]["useful_seconds"], f'stroke="{color}"'))
+        body.append(
+            curve(
+                row,
+                label,
+                measured[name]["goodput"],
+                measured[name]["useful_seconds"],
+                f'stroke="{color}"',
+            )
+        )
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" '
         f'font-size="12" fill="{GRAY}" role="img" aria-label="Useful work of each system while nodes are preempted">\n'
@@ -81,7 +106,9 @@ def draw(report: dict[str, Any]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("report", type=Path, help="JSON report of the goodput benchmark")
     parser.add_argument("target", type=Path, help="SVG file to write")
     args = parser.parse_args()

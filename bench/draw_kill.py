@@ -3,8 +3,8 @@
     python bench/recovery.py --systems reknit,torchrun --keep DIR --json > kill.json
     python bench/draw_kill.py kill.json DIR docs/images/kill.svg
 
-Each row is a worker process, each tick a committed step, and each red bar a kill. For each system, time 0 is the kill
-with the median recovery time.
+Each row is a worker process, each tick a committed step, and each red bar a kill. For each system,
+time 0 is the kill with the median recovery time.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ def x_position(seconds: float) -> float:
 def of_median(faults: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the fault with the median recovery time."""
     recovered = sorted(
-        (entry for entry in faults if entry["recover_s"] is not None), key=lambda entry: float(entry["recover_s"])
+        (entry for entry in faults if entry["recover_s"] is not None),
+        key=lambda entry: float(entry["recover_s"]),
     )
     return recovered[len(recovered) // 2]
 
@@ -44,10 +45,15 @@ def steps_around(directory: Path, system: str, at: float) -> list[StepRecord]:
 
 
 def rows(done: list[StepRecord], y: float) -> tuple[list[str], float]:
-    """Draw one row per process, in order of appearance. Returns the SVG elements and the next y coordinate."""
+    """Draw one row per process, in order of appearance.
+
+    Returns the SVG elements and the next y coordinate.
+    """
     lines = []
     for pid in dict.fromkeys(entry.pid for entry in done):
-        strokes = "".join(f"M{x_position(entry.time):.1f} {y}v{ROW - 4}" for entry in done if entry.pid == pid)
+        strokes = "".join(
+            f"M{x_position(entry.time):.1f} {y}v{ROW - 4}" for entry in done if entry.pid == pid
+        )
         lines.append(f'<path d="{strokes}" stroke="currentColor" stroke-width="1"/>')
         y += ROW
     return lines, y
@@ -59,14 +65,30 @@ def draw(document: dict[str, Any], directory: Path) -> str:
     for system, name in NAMES.items():
         fault = of_median(document["details"][system])
         done = steps_around(directory, system, fault["at"])
-        moved = [StepRecord(d.step, d.generation, d.time - fault["at"], d.pid, d.worker, d.slots) for d in done]
+        moved = [
+            StepRecord(d.step, d.generation, d.time - fault["at"], d.pid, d.worker, d.slots)
+            for d in done
+        ]
         lines, end = rows(moved, y)
-        again = f"{fault['recover_s']:.2f} s" if fault["recover_s"] < 1 else f"{fault['recover_s']:.1f} s"
+        again = (
+            f"{fault['recover_s']:.2f} s"
+            if fault["recover_s"] < 1
+            else f"{fault['recover_s']:.1f} s"
+        )
         body += [f'<text x="4" y="{y + 11}" font-weight="bold">{name}</text>', *lines]
-        body += [f'<text x="4" y="{y + 27}">resumes after</text><text x="4" y="{y + 43}">{again}</text>']
+        body += [
+            f'<text x="4" y="{y + 27}">resumes after</text><text x="4" y="{y + 43}">{again}</text>'
+        ]
         end = max(end, y + 3 * ROW)
-        kills = [at for entry in document["details"][system] if 0 <= (at := entry["at"] - fault["at"]) <= AFTER]
-        body += [f'<path d="M{x_position(at):.1f} {y - 4}V{end}" stroke="#d1242f" stroke-width="2"/>' for at in kills]
+        kills = [
+            at
+            for entry in document["details"][system]
+            if 0 <= (at := entry["at"] - fault["at"]) <= AFTER
+        ]
+        body += [
+            f'<path d="M{x_position(at):.1f} {y - 4}V{end}" stroke="#d1242f" stroke-width="2"/>'
+            for at in kills
+        ]
         y = end + 14
     kill = x_position(0)
     return (
@@ -85,9 +107,13 @@ def draw(document: dict[str, Any], directory: Path) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("report", type=Path, help="JSON report of the recovery benchmark")
-    parser.add_argument("directory", type=Path, help="directory in which the recovery benchmark kept its logs")
+    parser.add_argument(
+        "directory", type=Path, help="directory in which the recovery benchmark kept its logs"
+    )
     parser.add_argument("target", type=Path, help="SVG file to write")
     args = parser.parse_args()
     args.target.write_text(draw(json.loads(args.report.read_text()), args.directory))

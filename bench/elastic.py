@@ -3,11 +3,12 @@
     python bench/elastic.py --json
     python bench/elastic.py --only trainer
 
-The scripts are in workloads/elastic. Each line that they add for reknit ends with `# reknit`, and the reference is the
-script without these lines on one rank under torchrun. Each node is a launcher with one rank and `--nnodes 1:4`. The job
-grows from one node to four and shrinks to one again. Its global batch has eight micro-batches, so it cannot use three
-nodes. `sizes` lists the world size of each attempt, as its ranks recorded it. Exit status 1 means a missed target, in
-which case the logs are kept.
+The scripts are in workloads/elastic. Each line that they add for reknit ends with `# reknit`, and
+the reference is the script without these lines on one rank under torchrun. Each node is a launcher
+with one rank and `--nnodes 1:4`. The job grows from one node to four and shrinks to one again. Its
+global batch has eight micro-batches, so it cannot use three nodes. `sizes` lists the world size of
+each attempt, as its ranks recorded it. Exit status 1 means a missed target, in which case the logs
+are kept.
 """
 
 from __future__ import annotations
@@ -50,13 +51,17 @@ class JobFailed(Exception):
 
 
 class History:
-    """Changes the nodes of a job. Each change waits until the job has trained after the previous one.
+    """Changes the nodes of a job.
+
+    Each change waits until the job has trained after the previous one.
 
     Attributes:
         problems: Descriptions of the resizes that resumed at the wrong step.
     """
 
-    def __init__(self, job: Job, tracker: ProcessTracker, records: Records, bus: BusThread, log: Log) -> None:
+    def __init__(
+        self, job: Job, tracker: ProcessTracker, records: Records, bus: BusThread, log: Log
+    ) -> None:
         self._job = job
         self._tracker = tracker
         self._records = records
@@ -81,12 +86,16 @@ class History:
         count = len(attempts)
         change()
         self._wait_for(f"a step after {cause}", lambda: len(attempts) > count)
-        self.problems += resize_checks.resume_problems(attempts[count - 1], attempts[count], planned=planned)
+        self.problems += resize_checks.resume_problems(
+            attempts[count - 1], attempts[count], planned=planned
+        )
         self._train(cause)
 
     def _add_spare(self) -> None:
         node = self._job.add_node()
-        self._wait_for(f"node {node}", lambda: any(ready.node == node for ready in self._log.of(NodeReady)))
+        self._wait_for(
+            f"node {node}", lambda: any(ready.node == node for ready in self._log.of(NodeReady))
+        )
         self._train("a join", STEPS_WITH_SPARE)
 
     def _kill_inside_accumulation(self) -> None:
@@ -128,7 +137,9 @@ class History:
         def is_met() -> bool:
             for node in self._job.nodes:
                 if (code := self._job.launchers[node].poll()) is not None:
-                    raise JobFailed(f"node {node} exited with code {code} during the wait for {what}")
+                    raise JobFailed(
+                        f"node {node} exited with code {code} during the wait for {what}"
+                    )
             self._records.update()
             return condition()
 
@@ -139,17 +150,22 @@ def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, l
     """Run a script through the history, and return the intended number of steps and the problems of its resumes."""
     copy = marked_scripts.install(script, MODULES, directory, with_reknit=True)
     (directory / PACE_FILE).touch()
-    flags = ["--grow-after=0"]  # By default, the second growth would wait for several restart times.
+    # By default, the second growth would wait for several restart times.
+    flags = ["--grow-after=0"]
     if script.stem in TRAINERS:
-        # A standby that has imported a framework is valid for only one world size, so each resize would discard it.
+        # A standby that has imported a framework is valid for only one world size, so each resize
+        # would discard it.
         flags.append("--preload-packages=torch,torch._dynamo")
     with ProcessTracker() as tracker:
-        job = Job(tracker, directory, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags)
+        job = Job(
+            tracker, directory, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags
+        )
         job.start()
         with job.listening() as (bus, log):
             history = History(job, tracker, records, bus, log)
             history.run()
-        # A whole further epoch shows whether the last resize has affected more than the interrupted one.
+        # A whole further epoch shows whether the last resize has affected more than the interrupted
+        # one.
         steps = (records.steps // STEPS_PER_EPOCH + 2) * STEPS_PER_EPOCH
         write_length(directory, steps)
         (directory / PACE_FILE).unlink()
@@ -169,7 +185,9 @@ def run_reference(script: Path, directory: Path, steps: int) -> Records:
     command = [*TORCHRUN, f"--nproc-per-node={SIZES[0]}", str(copy)]
     with ProcessTracker() as tracker:
         log = directory / "printed.log"
-        process = tracker.start(command, tag="reference", log=log, env={"OMP_NUM_THREADS": "1"}, cwd=directory)
+        process = tracker.start(
+            command, tag="reference", log=log, env={"OMP_NUM_THREADS": "1"}, cwd=directory
+        )
         wait_for("the reference", lambda: process.poll() is not None, TIMEOUT, every=0.1)
     if process.returncode:
         raise JobFailed(f"the reference exited with code {process.returncode}")
@@ -191,10 +209,15 @@ def measure(name: str, directory: Path) -> tuple[dict[str, Any], list[str]]:
         difference = None
     else:
         steps = max(steps, records.steps)
-        sample_problems = resize_checks.step_sample_problems(records.executions, reference.samples(), steps)
+        sample_problems = resize_checks.step_sample_problems(
+            records.executions, reference.samples(), steps
+        )
         problems += sample_problems
         same_samples = not sample_problems
-        weights = [json.loads((run / WEIGHTS_FILE).read_text()) for run in (directory, directory / "reference")]
+        weights = [
+            json.loads((run / WEIGHTS_FILE).read_text())
+            for run in (directory, directory / "reference")
+        ]
         difference = resize_checks.max_weight_difference(*weights)
     row = {
         "script": name,
@@ -221,8 +244,12 @@ def missed_targets(row: dict[str, Any]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, help="the scripts to run (default: all)")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=NAMES, default=NAMES, help="the scripts to run (default: all)"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()
     rows = []

@@ -1,12 +1,12 @@
 """Checks that the final weights are bitwise identical under any failures: `python bench/exact.py --json`.
 
-A small model (dropout, batch norm, Adam, a short last batch) is trained under different fault scenarios, called
-histories. Some are predefined: different worker counts, kills, freezes, joins, scaling, a killed broker, and all
-workers killed. Others are generated from seeds. Every worker that finishes writes the SHA-256 of its model and
-optimizer state, and all hashes must be equal.
+A small model (dropout, batch norm, Adam, a short last batch) is trained under different fault
+scenarios, called histories. Some are predefined: different worker counts, kills, freezes, joins,
+scaling, a killed broker, and all workers killed. Others are generated from seeds. Every worker that
+finishes writes the SHA-256 of its model and optimizer state, and all hashes must be equal.
 
-The job's event log must also show that the intended faults occurred, that all final members finished, and that each
-sample was used exactly once per epoch.
+The job's event log must also show that the intended faults occurred, that all final members
+finished, and that each sample was used exactly once per epoch.
 
     python bench/exact.py --random 30 --seed 100               # Seeds 100 to 129.
     python bench/exact.py --only none --random 1 --seed 117    # Repeat the faults of seed 117.
@@ -72,7 +72,9 @@ def play(history: History, seed: int | None = None) -> Outcome:
         ):
             directory = Path(path)
             try:
-                _run_without_launcher(history, directory) if history.workers == 0 else _run_with_launcher(
+                _run_without_launcher(
+                    history, directory
+                ) if history.workers == 0 else _run_with_launcher(
                     history, offspring, directory, outcome
                 )
             except DidNotHappen as error:
@@ -96,11 +98,20 @@ def finals(directory: Path) -> dict[str, str]:
 
 
 def _run_without_launcher(history: History, directory: Path) -> None:
-    command = [sys.executable, str(SCRIPTS / "exact_net.py"), str(directory), "--epochs", str(EPOCHS), *history.args]
+    command = [
+        sys.executable,
+        str(SCRIPTS / "exact_net.py"),
+        str(directory),
+        "--epochs",
+        str(EPOCHS),
+        *history.args,
+    ]
     subprocess.run(command, check=True, timeout=WITHIN, env={**os.environ, "OMP_NUM_THREADS": "1"})
 
 
-def _run_with_launcher(history: History, offspring: ProcessTracker, directory: Path, outcome: Outcome) -> None:
+def _run_with_launcher(
+    history: History, offspring: ProcessTracker, directory: Path, outcome: Outcome
+) -> None:
     home = directory / "home"
     home.mkdir()
     args = [str(directory), "--epochs", str(EPOCHS), *history.args]
@@ -133,12 +144,16 @@ def _run_with_launcher(history: History, offspring: ProcessTracker, directory: P
             outcome.happened.append(_grown(log.of(StepsCommitted)))
         generations = len({e.generation for e in log.of(StepsCommitted)})
         outcome.happened.append(
-            f"steps committed in {generations} generations; {ledger.samples} samples, each used once per epoch"
+            f"steps committed in {generations} generations; {ledger.samples} samples, each used "
+            "once per epoch"
         )
 
 
 def _grown(records: Sequence[StepsCommitted]) -> str:
-    """Summarize the accumulation rounds per optimizer step. Raises `DidNotHappen` if the batch size never grew."""
+    """Summarize the accumulation rounds per optimizer step.
+
+    Raises `DidNotHappen` if the batch size never grew.
+    """
     inner = {step for record in records for step in record.accumulated}
     ends = [step for step in range(EPOCHS * STEPS) if step not in inner]
     most = max(end - before for before, end in itertools.pairwise([-1, *ends]))
@@ -150,12 +165,18 @@ def _grown(records: Sequence[StepsCommitted]) -> str:
 def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
     """Combine the outcomes of all fault scenarios into the JSON report."""
     distinct = set().union(*(outcome.distinct for outcome in outcomes)) if outcomes else set()
-    usual = max(distinct, key=lambda digest: sum(digest in outcome.distinct for outcome in outcomes), default="")
+    usual = max(
+        distinct,
+        key=lambda digest: sum(digest in outcome.distinct for outcome in outcomes),
+        default="",
+    )
     return {
         "histories": len(outcomes),
         "distinct_hashes": len(distinct),
         "not_contained": [outcome.name for outcome in outcomes if outcome.problem],
-        "failing_seeds": [o.seed for o in outcomes if o.seed is not None and (o.problem or o.distinct != {usual})],
+        "failing_seeds": [
+            o.seed for o in outcomes if o.seed is not None and (o.problem or o.distinct != {usual})
+        ],
         "each": [
             {
                 "history": outcome.name,
@@ -171,16 +192,26 @@ def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
     }
 
 
-def measured(written: Sequence[History], seeds: Sequence[int], args: tuple[str, ...] = ()) -> dict[str, Any]:
+def measured(
+    written: Sequence[History], seeds: Sequence[int], args: tuple[str, ...] = ()
+) -> dict[str, Any]:
     """Run the predefined and the random fault scenarios, and return the JSON report."""
-    chosen = [(history, None) for history in written] + [(random_history.history(seed), seed) for seed in seeds]
+    chosen = [(history, None) for history in written] + [
+        (random_history.history(seed), seed) for seed in seeds
+    ]
     outcomes = []
     for history, seed in chosen:
         outcome = play(dataclasses.replace(history, args=args), seed)
         report = (
-            f"{history.name}: {' != '.join(sorted(h[:16] for h in outcome.distinct))} {'; '.join(outcome.happened)}"
+            f"{history.name}: {' != '.join(sorted(h[:16] for h in outcome.distinct))} "
+            f"{'; '.join(outcome.happened)}"
         )
-        print(report, f"PROBLEM: {outcome.problem}" if outcome.problem else "", file=sys.stderr, flush=True)
+        print(
+            report,
+            f"PROBLEM: {outcome.problem}" if outcome.problem else "",
+            file=sys.stderr,
+            flush=True,
+        )
         outcomes.append(outcome)
     return document(outcomes)
 
@@ -201,31 +232,50 @@ def replay(seed: int) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog="The exit status is 1 if the final hashes differ, or if an intended fault did not occur.",
+        epilog=(
+            "The exit status is 1 if the final hashes differ, or if an intended fault did not "
+            "occur."
+        ),
     )
     parser.add_argument(
-        "--quick", action="store_true", help="run only four predefined scenarios and one random scenario"
+        "--quick",
+        action="store_true",
+        help="run only four predefined scenarios and one random scenario",
     )
     parser.add_argument(
         "--only",
         action="append",
         metavar="TEXT",
-        help="run only the predefined scenarios whose name contains TEXT (repeatable); 'none' selects none of them",
+        help=(
+            "run only the predefined scenarios whose name contains TEXT (repeatable); 'none' "
+            "selects none of them"
+        ),
     )
-    parser.add_argument("--random", type=int, metavar="N", help=f"number of random fault scenarios (default: {RANDOM})")
+    parser.add_argument(
+        "--random",
+        type=int,
+        metavar="N",
+        help=f"number of random fault scenarios (default: {RANDOM})",
+    )
     parser.add_argument("--seed", type=int, default=0, help="seed of the first random scenario")
     parser.add_argument(
-        "--noise", action="store_true", help="run six scenarios in which the batch size adapts to the gradient noise"
+        "--noise",
+        action="store_true",
+        help="run six scenarios in which the batch size adapts to the gradient noise",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     chosen = QUICK if args.quick else NOISE if args.noise else range(len(HISTORIES))
     written = [HISTORIES[i] for i in chosen]
     if args.only is not None:
-        written = [history for history in HISTORIES if any(text in history.name for text in args.only)]
+        written = [
+            history for history in HISTORIES if any(text in history.name for text in args.only)
+        ]
     few = args.only is not None or args.noise
     count = args.random if args.random is not None else 1 if args.quick else 0 if few else RANDOM
-    found = measured(written, range(args.seed, args.seed + count), ("--noise",) if args.noise else ())
+    found = measured(
+        written, range(args.seed, args.seed + count), ("--noise",) if args.noise else ()
+    )
     if args.json:
         print(json.dumps(found, indent=2))
     else:

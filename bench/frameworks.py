@@ -2,10 +2,11 @@
 
     python bench/frameworks.py --json
 
-The scripts are in workloads/frameworks. Each line that they add for reknit ends with `# reknit`, and the reference is
-the script without these lines under torchrun. Three ranks are killed three times in mid-epoch. Some scripts are also
-measured for `throughput_vs_torchrun`, and for `late_resume_extra_s`, the extra time that a resume takes near the end of
-an epoch of a slow dataset. TRL and DeepSpeed need the environment of `make test-frameworks`. Exit status 1 means a
+The scripts are in workloads/frameworks. Each line that they add for reknit ends with `# reknit`,
+and the reference is the script without these lines under torchrun. Three ranks are killed three
+times in mid-epoch. Some scripts are also measured for `throughput_vs_torchrun`, and for
+`late_resume_extra_s`, the extra time that a resume takes near the end of an epoch of a slow
+dataset. TRL and DeepSpeed need the environment of `make test-frameworks`. Exit status 1 means a
 missed target.
 """
 
@@ -31,7 +32,9 @@ from harness.state_runs import REKNIT, TIMEOUT, TORCHRUN, TURN_SECONDS
 
 WORKLOADS = Path(__file__).resolve().parent / "workloads"
 KILLS = (5, 11, 21)  # An epoch has eight steps.
-MAX_LINES = dict.fromkeys(("trainer_ddp", "trainer_fsdp", "trl_lora", "lightning_automatic", "lightning_manual"), 3)
+MAX_LINES = dict.fromkeys(
+    ("trainer_ddp", "trainer_fsdp", "trl_lora", "lightning_automatic", "lightning_manual"), 3
+)
 SCRIPTS = (*MAX_LINES, "accelerate_loop", "deepspeed_zero")
 CHECKS = {
     "resume": SCRIPTS,
@@ -48,7 +51,9 @@ EARLY, LATE = 20, 190
 class Job:
     """One launch of a script, with reknit's lines under reknit, or without them under torchrun."""
 
-    def __init__(self, stack: contextlib.ExitStack, script: str, ranks: int, *, ours: bool, **variables: str) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, script: str, ranks: int, *, ours: bool, **variables: str
+    ) -> None:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         self.tracker = stack.enter_context(ProcessTracker())
         modules = (*WORKLOADS.glob("frameworks/*.py"), WORKLOADS / "paused_clock.py")
@@ -61,7 +66,9 @@ class Job:
         (self.directory / "paused").write_bytes(struct.pack("d", 0.0))
         self._log = self.directory / "output.log"
         command = [*(REKNIT if ours else TORCHRUN), f"--nproc-per-node={ranks}", "train.py"]
-        self._process = self.tracker.start(command, tag="job", log=self._log, env=variables, cwd=self.directory)
+        self._process = self.tracker.start(
+            command, tag="job", log=self._log, env=variables, cwd=self.directory
+        )
 
     def steps(self) -> list[tuple[int, float]]:
         """Return the number and the end time of each step that rank 0 has completed, including repeated ones."""
@@ -71,7 +78,9 @@ class Job:
 
     def check_running(self) -> None:
         if self._process.poll() is not None:
-            raise SystemExit(f"the job ended early:\n{self._log.read_text(errors='replace')[-4000:]}")
+            raise SystemExit(
+                f"the job ended early:\n{self._log.read_text(errors='replace')[-4000:]}"
+            )
 
     def results(self) -> list[str]:
         """Wait for the job, and return the digest of each rank's weights."""
@@ -99,13 +108,21 @@ def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
 
 def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
     """Let both jobs take turns on the machine, and compare their speed in several rounds after a warmup."""
-    jobs = [Job(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE) for ours in (True, False)]
+    jobs = [
+        Job(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE) for ours in (True, False)
+    ]
     while not all(job.steps() for job in jobs):
         for job in jobs:
             job.check_running()
         time.sleep(0.5)
-    edges = [time.time() + len(jobs) * (WARMUP_SECONDS + index * ROUND_SECONDS) for index in range(ROUNDS + 1)]
-    runs = [ClockedContender(job.tracker, lambda: time.time() > edges[-1], directory=job.directory) for job in jobs]
+    edges = [
+        time.time() + len(jobs) * (WARMUP_SECONDS + index * ROUND_SECONDS)
+        for index in range(ROUNDS + 1)
+    ]
+    runs = [
+        ClockedContender(job.tracker, lambda: time.time() > edges[-1], directory=job.directory)
+        for job in jobs
+    ]
     take_turns(runs, TIMEOUT, TURN_SECONDS)
     for job in jobs:
         job.check_running()
@@ -125,7 +142,9 @@ def measure_late(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
     job = Job(stack, script, 2, ours=True, KILL_AT=f"{EARLY},{LATE}", **SLOW_DATA)
     identical = job.results() == expected
     starts = map(float, (job.directory / "starts").read_text().split()[1:])
-    (_, early), (step, late) = (next((step, at - start) for step, at in job.steps() if at > start) for start in starts)
+    (_, early), (step, late) = (
+        next((step, at - start) for step, at in job.steps() if at > start) for start in starts
+    )
     return {
         "late_resume_step": step,
         "late_resume_extra_s": round(late - early, 2),
@@ -143,14 +162,21 @@ def missed_targets(row: dict[str, Any]) -> Iterator[str]:
         yield f"it reached {row['throughput_vs_torchrun']} of torchrun's throughput"
     if "late_resume_step" in row:
         if row["late_resume_step"] < LATE // 2 or not row["late_resume_identical"]:
-            yield f"it resumed at step {row['late_resume_step']}, and identical is {row['late_resume_identical']}"
+            yield (
+                f"it resumed at step {row['late_resume_step']}, and identical is "
+                f"{row['late_resume_identical']}"
+            )
         if row["late_resume_extra_s"] > MAX_EXTRA_SECONDS:
             yield f"the late resume took {row['late_resume_extra_s']} s longer than the early one"
 
 
 def measure(script: str, checks: Sequence[str]) -> dict[str, Any]:
     row: dict[str, Any] = {"script": script}
-    for check, function in (("resume", measure_resume), ("throughput", measure_throughput), ("late", measure_late)):
+    for check, function in (
+        ("resume", measure_resume),
+        ("throughput", measure_throughput),
+        ("late", measure_late),
+    ):
         if check in checks and script in CHECKS[check]:
             with contextlib.ExitStack() as stack:
                 row |= function(stack, script)
@@ -159,14 +185,24 @@ def measure(script: str, checks: Sequence[str]) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=SCRIPTS)
-    parser.add_argument("--only", nargs="+", choices=CHECKS, default=list(CHECKS), help="the checks to run")
+    parser.add_argument(
+        "--only", nargs="+", choices=CHECKS, default=list(CHECKS), help="the checks to run"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()
-    rows = [measure(script, args.only) for script in args.scripts if any(script in CHECKS[one] for one in args.only)]
+    rows = [
+        measure(script, args.only)
+        for script in args.scripts
+        if any(script in CHECKS[one] for one in args.only)
+    ]
     print(json.dumps(rows, indent=2) if args.json else "\n".join(map(str, rows)))
-    missed = [f"missed: {row['script']}: {message}" for row in rows for message in missed_targets(row)]
+    missed = [
+        f"missed: {row['script']}: {message}" for row in rows for message in missed_targets(row)
+    ]
     print(*missed, sep="\n", file=sys.stderr)
     return 1 if missed else 0
 

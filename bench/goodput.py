@@ -1,8 +1,9 @@
 """Measures goodput on spot instances, compared with torchrun and torchft: `python bench/goodput.py --json`.
 
-Goodput is the number of useful samples per second, as a share of the same system's failure-free rate. Repeated steps
-are not useful. The systems run one after another on four nodes with one worker each. Each system warms up, trains
-without failures to measure its rate, and then experiences the same synthetic trace of 120 s:
+Goodput is the number of useful samples per second, as a share of the same system's failure-free
+rate. Repeated steps are not useful. The systems run one after another on four nodes with one worker
+each. Each system warms up, trains without failures to measure its rate, and then experiences the
+same synthetic trace of 120 s:
 
       0 s   Node 3 is killed without notice.
      20 s   Node 3 returns.
@@ -11,8 +12,9 @@ without failures to measure its rate, and then experiences the same synthetic tr
      80 s   Node 2 returns.
     100 s   Node 1 returns.
 
-All systems train the same MLP with 12 micro-batches per step. A sleep of 0.1 s per micro-batch stands for the
-computation on a GPU and dominates the step time. Without it, the loss of a node would speed up the other nodes.
+All systems train the same MLP with 12 micro-batches per step. A sleep of 0.1 s per micro-batch
+stands for the computation on a GPU and dominates the step time. Without it, the loss of a node
+would speed up the other nodes.
 
 The results for each system are:
 
@@ -21,9 +23,10 @@ The results for each system are:
     useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
     unexpected_exits    Launchers that exited by themselves. The benchmark restarts them immediately.
 
-The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode has at least as many
-useful samples per second as torchft, and restart mode keeps at least 73 %. draw_goodput.py draws the report, and
-goodput_sim.py extrapolates it. See docs/benchmarks.md for the settings of the peers.
+The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode
+has at least as many useful samples per second as torchft, and restart mode keeps at least 73 %.
+draw_goodput.py draws the report, and goodput_sim.py extrapolates it. See docs/benchmarks.md for the
+settings of the peers.
 """
 
 from __future__ import annotations
@@ -43,14 +46,24 @@ from harness.job import NotInTime, wait_for
 from harness.offspring import ProcessTracker
 from harness.shock import WHOLE_WITHIN
 from harness.spot_systems import SpotRestart, SpotRing, SpotSystem, SpotTorchft, SpotTorchrun
-from harness.spot_trace import QUICK_TRACE, TRACE, Trace, event_costs, progress, steps_per_second, useful_steps
+from harness.spot_trace import (
+    QUICK_TRACE,
+    TRACE,
+    Trace,
+    event_costs,
+    progress,
+    steps_per_second,
+    useful_steps,
+)
 from harness.steplog import StepRecord
 
 MODES: dict[str, type[SpotSystem]] = {"reknit": SpotRing, "reknit-restart": SpotRestart}
 PEERS: dict[str, type[SpotSystem]] = {"torchrun": SpotTorchrun, "torchft": SpotTorchft}
 SYSTEMS = MODES | PEERS
 WARMUP_SECONDS = 60.0
-"""Seconds in which reknit's four nodes prepare their standbys, which would otherwise lower the failure-free rate."""
+"""Seconds in which reknit's four nodes prepare their standbys, which would otherwise lower the
+failure-free rate.
+"""
 BASELINE_SECONDS = 15.0
 """Seconds of training in which the failure-free rate is measured."""
 MIN_RESTART_GOODPUT = 0.73
@@ -74,7 +87,8 @@ def replay(system: SpotSystem, trace: Trace, start: float) -> int:
             else:
                 system.offspring.kill(node)
                 system.launchers[node].wait()
-        # A scheduler would restart a crashed launcher, so a crash must not cost a node for the rest of the trace.
+        # A scheduler would restart a crashed launcher, so a crash must not cost a node for the rest
+        # of the trace.
         for node in [system.nodes[index] for index in present]:
             if system.launchers[node].poll() is not None:
                 unexpected_exits += 1
@@ -126,7 +140,9 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
     results |= {"unexpected_exits": unexpected_exits, "settings": system.settings}
     if isinstance(system, SpotTorchrun):
         saves = [json.loads(line) for line in (system.steps / "saves.log").read_text().splitlines()]
-        results["checkpoint"] = {key: round(statistics.median(save[key] for save in saves), 3) for key in saves[0]}
+        results["checkpoint"] = {
+            key: round(statistics.median(save[key] for save in saves), 3) for key in saves[0]
+        }
     if isinstance(system, SpotTorchft):
         results["version"] = system.environment.version(system.python)
     return results
@@ -134,16 +150,27 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
 
 def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
     """Return a message for each system without a result, and for each mode of reknit that does not beat a peer."""
-    goodput = {name: results["goodput"] for name, results in systems.items() if "goodput" in results}
-    messages = [f"{name} was not measured: {systems[name]['error']}" for name in systems if name not in goodput]
+    goodput = {
+        name: results["goodput"] for name, results in systems.items() if "goodput" in results
+    }
+    messages = [
+        f"{name} was not measured: {systems[name]['error']}"
+        for name in systems
+        if name not in goodput
+    ]
     if (restart := goodput.get("reknit-restart", MIN_RESTART_GOODPUT)) < MIN_RESTART_GOODPUT:
-        messages.append(f"the goodput of reknit-restart is {restart}, below the target of {MIN_RESTART_GOODPUT}")
+        messages.append(
+            f"the goodput of reknit-restart is {restart}, below the target of {MIN_RESTART_GOODPUT}"
+        )
     if {"reknit", "torchft"} <= goodput.keys():
         ours, theirs = (systems[name]["useful_samples_per_s"] for name in ("reknit", "torchft"))
         if ours < theirs:
-            messages.append(f"ring mode trains {ours} useful samples per second, and torchft {theirs}")
+            messages.append(
+                f"ring mode trains {ours} useful samples per second, and torchft {theirs}"
+            )
     return messages + [
-        f"the goodput of {mode} is {goodput[mode]}, which is not above the {goodput[peer]} of {peer}"
+        f"the goodput of {mode} is {goodput[mode]}, which is not above the {goodput[peer]} of "
+        f"{peer}"
         for mode in MODES
         for peer in PEERS
         if mode in goodput and peer in goodput and goodput[mode] <= goodput[peer]
@@ -151,13 +178,29 @@ def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="replay only the first half of the trace")
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="comma-separated systems to measure and compare")
-    parser.add_argument(
-        "--torchft-python", type=Path, metavar="PATH", help="Python interpreter that has torchft installed"
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each system's logs in a new subdirectory of DIR")
+    parser.add_argument(
+        "--quick", action="store_true", help="replay only the first half of the trace"
+    )
+    parser.add_argument(
+        "--systems",
+        default=",".join(SYSTEMS),
+        help="comma-separated systems to measure and compare",
+    )
+    parser.add_argument(
+        "--torchft-python",
+        type=Path,
+        metavar="PATH",
+        help="Python interpreter that has torchft installed",
+    )
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="keep each system's logs in a new subdirectory of DIR",
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     if unknown := sorted(set(args.systems.split(",")) - SYSTEMS.keys()):
@@ -175,7 +218,10 @@ def main() -> int:
                 systems[name] = {"error": str(error)}
                 continue
             systems[name] = measure(name, trace, Path(args.keep or temporary, name).absolute())
-            _log(f"{name}: {json.dumps({k: v for k, v in systems[name].items() if k != 'useful_seconds'})}")
+            _log(
+                f"{name}: "
+                f"{json.dumps({k: v for k, v in systems[name].items() if k != 'useful_seconds'})}"
+            )
     document |= {"systems": systems, "misses": misses(systems)}
     if args.json:
         print(json.dumps(document, indent=2))
@@ -183,7 +229,10 @@ def main() -> int:
         print(f"upper bound: {document['upper_bound']:.1%}")
         for name, results in systems.items():
             if "goodput" in results:
-                print(f"{name}: {results['goodput']:.1%} of {results['failure_free_samples_per_s']} samples per second")
+                print(
+                    f"{name}: {results['goodput']:.1%} of {results['failure_free_samples_per_s']} "
+                    "samples per second"
+                )
     for miss in document["misses"]:
         _log(f"missed: {miss}")
     return 1 if document["misses"] else 0

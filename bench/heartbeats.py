@@ -1,15 +1,16 @@
 """Measures the control plane's load with 1,000 workers: `python bench/heartbeats.py --workers 1000 --json`.
 
-The broker, the services and the job are real; the workers and agents are simulated (see harness/crowd.py). Each has its
-own connection, registers, subscribes to the same subjects as a real one, and sends heartbeats at the same rate.
+The broker, the services and the job are real; the workers and agents are simulated (see
+harness/crowd.py). Each has its own connection, registers, subscribes to the same subjects as a real
+one, and sends heartbeats at the same rate.
 
     cpu            The fraction of a core that the broker and each service use while no membership changes.
     delivered_ms   Time from publishing a worker's exit until each other member receives the new membership.
                    With 20 exits and 1,000 workers, the p99 is computed over 20,000 deliveries.
     first_ms       Time until the first member receives the new membership.
 
-These times exclude the receiver's processing, which would run in parallel on real hosts. `decode_ms` is the time to
-decode one membership.
+These times exclude the receiver's processing, which would run in parallel on real hosts.
+`decode_ms` is the time to decode one membership.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class Event:
     """The measurements of one worker exit and the resulting membership change, in milliseconds after the exit.
 
     Attributes:
-        stages_ms: Times at which the exit was stored, the membership was published, and it was stored.
+        stages_ms: Times at which the exit was stored, the membership was published, and it was
+            stored.
         arrivals: The number of workers and agents that received the membership.
         load_1m: The machine's load average just before the exit.
         others: The fraction of CPU time that other processes used during the change.
@@ -103,11 +105,19 @@ class SimulatedJob:
 
 def nodes_of(workers: int) -> dict[str, list[str]]:
     """Return the worker IDs of each simulated node."""
-    names = [(f"n{i // WORKERS_PER_NODE}", f"n{i // WORKERS_PER_NODE}-{i % WORKERS_PER_NODE}") for i in range(workers)]
-    return {node: [name for _, name in group] for node, group in itertools.groupby(names, key=lambda pair: pair[0])}
+    names = [
+        (f"n{i // WORKERS_PER_NODE}", f"n{i // WORKERS_PER_NODE}-{i % WORKERS_PER_NODE}")
+        for i in range(workers)
+    ]
+    return {
+        node: [name for _, name in group]
+        for node, group in itertools.groupby(names, key=lambda pair: pair[0])
+    }
 
 
-def register_all(bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int], listener: int) -> None:
+def register_all(
+    bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int], listener: int
+) -> None:
     """Submit the job, and register all simulated agents and workers."""
     workers = [name for names in nodes.values() for name in names]
     spec = JobSubmitted(
@@ -133,7 +143,14 @@ def register_all(bus: BusThread, nodes: dict[str, list[str]], ids: dict[str, int
             gossip=f"{address}:9",
         )
         bus.post(NAME, agent)
-    terms = Terms(slots=SLOTS, micro_batch=1, samples=SLOTS * 1000, epochs=1, seed=0, parameters=("w float32 4x2",))
+    terms = Terms(
+        slots=SLOTS,
+        micro_batch=1,
+        samples=SLOTS * 1000,
+        epochs=1,
+        seed=0,
+        parameters=("w float32 4x2",),
+    )
     for number, name in enumerate(workers):
         node = name.rpartition("-")[0]
         bus.post(NAME, WorkerStarted(worker=name, incarnation=1, node=node, pid=number + 2))
@@ -191,20 +208,40 @@ def exits(cluster: SimulatedJob, victims: Sequence[str]) -> tuple[list[Event], l
         load, busy = machine.load(), machine.Busy.now(cluster.offspring)
         pid = next(member.pid for member in world.members if member.worker == victim)
         node = victim.rpartition("-")[0]
-        ended = WorkerExited(worker=victim, incarnation=1, node=node, pid=pid, code=-9, signal="SIGKILL")
+        ended = WorkerExited(
+            worker=victim, incarnation=1, node=node, pid=pid, code=-9, signal="SIGKILL"
+        )
         cluster.crowd.send({"end": victim})
         start_time, wall = time.monotonic(), time.time()
         cluster.bus.publish(NAME, ended)
         took = [1e3 * (moment - start_time) for moment in cluster.crowd.arrivals(seq)]
         others = round(machine.Busy.now(cluster.offspring).others_since(busy), 2)
         p50, p99 = quantiles(took, (0.5, 0.99))
-        wait_for("the membership change", lambda before=world: cluster.world.generation > before.generation, WITHIN)
+        wait_for(
+            "the membership change",
+            lambda before=world: cluster.world.generation > before.generation,
+            WITHIN,
+        )
         stages = stages_ms(cluster.log, wall)
-        found.append(Event(victim, stages, round(min(took), 1), p50, p99, round(max(took), 1), len(took), load, others))
+        found.append(
+            Event(
+                victim,
+                stages,
+                round(min(took), 1),
+                p50,
+                p99,
+                round(max(took), 1),
+                len(took),
+                load,
+                others,
+            )
+        )
         print(found[-1], file=sys.stderr, flush=True)
         arrivals += took
         if cluster.world.generation != world.generation + 1 or cluster.world.removed != (victim,):
-            raise RuntimeError(f"{victim} exited, but {cluster.world.removed} were removed: {cluster.world.reason}")
+            raise RuntimeError(
+                f"{victim} exited, but {cluster.world.removed} were removed: {cluster.world.reason}"
+            )
         cluster.crowd.send({"generation": cluster.world.generation})
     return found, arrivals
 
@@ -213,7 +250,9 @@ def stages_ms(log: Log, start_time: float) -> tuple[float, float, float]:
     """Return the milliseconds until the latest exit was stored, and until its membership was published and stored."""
     ended = next(r for r in reversed(log.received) if isinstance(r.event, WorkerExited))
     world = next(r for r in reversed(log.received) if isinstance(r.event, WorldChanged))
-    exit_, published, stored = (round(1e3 * (at - start_time), 1) for at in (ended.stored, world.time, world.stored))
+    exit_, published, stored = (
+        round(1e3 * (at - start_time), 1) for at in (ended.stored, world.time, world.stored)
+    )
     return exit_, published, stored
 
 
@@ -222,7 +261,12 @@ def commit(cluster: SimulatedJob, number: int) -> None:
     ranges = (Range(worker=cluster.world.members[0].worker, first=0, end=SLOTS),)
     first = number * STEPS
     event = StepsCommitted(
-        run=RUN, first=first, last=first + STEPS - 1, generation=cluster.world.generation, ranges=ranges, slots=SLOTS
+        run=RUN,
+        first=first,
+        last=first + STEPS - 1,
+        generation=cluster.world.generation,
+        ranges=ranges,
+        slots=SLOTS,
     )
     cluster.bus.publish(NAME, event)
 
@@ -238,7 +282,9 @@ def decode_ms(world: WorldChanged) -> float:
     return round(1e3 * min(took), 2)
 
 
-def measured(workers: int, events: int, seconds: float, processes: int, keep: Path | None = None) -> dict[str, Any]:
+def measured(
+    workers: int, events: int, seconds: float, processes: int, keep: Path | None = None
+) -> dict[str, Any]:
     """Run the benchmark and return its JSON report.
 
     Args:
@@ -249,7 +295,11 @@ def measured(workers: int, events: int, seconds: float, processes: int, keep: Pa
         keep: If given, the directory in which the job's state is kept.
     """
     nodes = nodes_of(workers)
-    document: dict[str, Any] = {"workers": workers, "agents": len(nodes), "machine": machine.describe()}
+    document: dict[str, Any] = {
+        "workers": workers,
+        "agents": len(nodes),
+        "machine": machine.describe(),
+    }
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
         ProcessTracker() as offspring,
@@ -271,23 +321,30 @@ def measured(workers: int, events: int, seconds: float, processes: int, keep: Pa
             wait_for("the first membership", lambda: log.of(WorldChanged), WITHIN)
             if len(cluster.world.members) != workers:
                 raise RuntimeError(
-                    f"the first membership has only {len(cluster.world.members)} members: {cluster.world.reason}"
+                    f"the first membership has only {len(cluster.world.members)} members: "
+                    f"{cluster.world.reason}"
                 )
             crowd.send({"generation": cluster.world.generation})
             commit(cluster, 0)
             parts = {name: [pid] for name, pid in job.plane().items()} | {"crowd": crowd.pids}
             time.sleep(SETTLE_SECONDS)
             document |= idle_cpu(parts, seconds, offspring)
-            document["beats_a_second"] = round((workers / heartbeats.heartbeat_stride(workers) + len(nodes)) / BEAT)
+            document["beats_a_second"] = round(
+                (workers / heartbeats.heartbeat_stride(workers) + len(nodes)) / BEAT
+            )
             if len(log.of(WorldChanged)) > 1:
                 raise RuntimeError(f"unexpected membership change: {cluster.world.reason}")
-            each = [name for names in itertools.zip_longest(*nodes.values()) for name in names if name]
+            each = [
+                name for names in itertools.zip_longest(*nodes.values()) for name in names if name
+            ]
             found, arrivals = exits(cluster, each[1 : events + 1])
             document["memory_mib"] = memory(parts)
             document["world_bytes"] = len(msgpack_codec.encode(cluster.world))
             document["decode_ms"] = decode_ms(cluster.world)
         job.stop()
-    document["delivered_ms"] = dict(zip(("p50", "p99", "max"), quantiles(arrivals, (0.5, 0.99, 1.0)), strict=True))
+    document["delivered_ms"] = dict(
+        zip(("p50", "p99", "max"), quantiles(arrivals, (0.5, 0.99, 1.0)), strict=True)
+    )
     document["first_ms"] = median_and_max([event.first_ms for event in found], 1)
     document["events"] = [asdict(event) for event in found]
     document["load_1m_at_end"] = machine.load()
@@ -312,7 +369,8 @@ def _used(pids: Sequence[int]) -> float:
 def memory(parts: dict[str, list[int]]) -> dict[str, int]:
     """Return the resident memory of each group of processes in MiB."""
     return {
-        name: round(sum(psutil.Process(pid).memory_info().rss for pid in pids) / 2**20) for name, pids in parts.items()
+        name: round(sum(psutil.Process(pid).memory_info().rss for pid in pids) / 2**20)
+        for name, pids in parts.items()
     }
 
 
@@ -322,15 +380,23 @@ def misses(document: dict[str, Any]) -> list[str]:
     return (
         []
         if took is not None and took <= MAX_DELIVERY_MS
-        else [f"the p99 delivery time of a membership is {took} ms; the limit is {MAX_DELIVERY_MS:g} ms"]
+        else [
+            (
+                f"the p99 delivery time of a membership is {took} ms; the limit is "
+                f"{MAX_DELIVERY_MS:g} ms"
+            )
+        ]
     )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exits with 1 if the p99 of delivered_ms exceeds {MAX_DELIVERY_MS:g} ms or an unexpected membership "
-        "change occurs. The limit assumes 1,000 workers on an otherwise idle 2-core machine.",
+        epilog=(
+            f"Exits with 1 if the p99 of delivered_ms exceeds {MAX_DELIVERY_MS:g} ms or an "
+            "unexpected membership change occurs. The limit assumes 1,000 workers on an "
+            "otherwise idle 2-core machine."
+        ),
     )
     parser.add_argument(
         "--workers",
@@ -339,14 +405,28 @@ def main() -> int:
         help=f"number of simulated workers; must be a multiple of {WORKERS_PER_NODE}",
     )
     parser.add_argument("--events", type=int, default=20, help="number of workers that exit")
-    parser.add_argument("--seconds", type=float, default=20.0, help="duration of the CPU measurement")
-    parser.add_argument("--processes", type=int, default=2, help="number of processes that host the simulated workers")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the job's state directory (REKNIT_HOME) in DIR")
+    parser.add_argument(
+        "--seconds", type=float, default=20.0, help="duration of the CPU measurement"
+    )
+    parser.add_argument(
+        "--processes",
+        type=int,
+        default=2,
+        help="number of processes that host the simulated workers",
+    )
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="keep the job's state directory (REKNIT_HOME) in DIR",
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     if args.workers % WORKERS_PER_NODE or args.workers <= args.events:
         parser.error(f"--workers must be a multiple of {WORKERS_PER_NODE} and more than --events")
-    document = measured(args.workers, args.events, args.seconds, args.processes, args.keep and args.keep.absolute())
+    document = measured(
+        args.workers, args.events, args.seconds, args.processes, args.keep and args.keep.absolute()
+    )
     document["bar"] = f"delivered to all within {MAX_DELIVERY_MS:g} ms (p99)"
     document["misses"] = misses(document)
     short = {name: document[name] for name in ("cpu", "memory_mib", "first_ms", "delivered_ms")}

@@ -1,15 +1,16 @@
 """Measures how long a joining worker stalls the training workers: `python bench/join.py --json`.
 
-Workers train a model with 25 M parameters and Adam. The benchmark repeatedly scales the job up by one worker and back
-down. Every worker, including the joining one, needs its own core, so by default only one worker trains. For each join:
+Workers train a model with 25 M parameters and Adam. The benchmark repeatedly scales the job up by
+one worker and back down. Every worker, including the joining one, needs its own core, so by default
+only one worker trains. For each join:
 
     gap_s           The longest time between two steps of an existing worker, from the request until one second
                     after the new worker is active, minus the median step time.
     calm_gap_s      The same measure in the seconds before the request, which shows the noise.
     active_after_s  Time from the fork of the new worker to the first step that it contributed to.
 
-Each micro-batch also sleeps, as if waiting for an accelerator, so that CPU contention with the starting worker is not
-mistaken for a stall. `--elsewhere 0` disables the sleep.
+Each micro-batch also sleeps, as if waiting for an accelerator, so that CPU contention with the
+starting worker is not mistaken for a stall. `--elsewhere 0` disables the sleep.
 """
 
 from __future__ import annotations
@@ -29,7 +30,16 @@ from harness import machine
 from harness.figures import median_and_max
 from harness.job import NAME, Job, wait_for
 from harness.offspring import ProcessTracker
-from harness.steplog import Reader, StepRecord, active_at, excess_gap, gaps_over, latest_steps, step_seconds, whole
+from harness.steplog import (
+    Reader,
+    StepRecord,
+    active_at,
+    excess_gap,
+    gaps_over,
+    latest_steps,
+    step_seconds,
+    whole,
+)
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
@@ -49,7 +59,9 @@ MAX_GAP = 0.050
 WITHIN = 120.0
 BASELINE_SECONDS = 4.0
 STEPS = 8
-"""Minimum seconds and steps per worker before a join, from which the normal step time and the noise are measured."""
+"""Minimum seconds and steps per worker before a join, from which the normal step time and the noise
+are measured.
+"""
 AFTER = 1.0
 """Seconds after the new worker becomes active that still count toward its join."""
 
@@ -59,10 +71,10 @@ class Join:
     """The measurements of one worker joining the job. All times are in seconds.
 
     Attributes:
-        stages: Time from the request until the new worker was forked, had registered, was a member, was connected to
-            the ring, had caught up, was assigned micro-batches, and was active.
-        long_gaps: For each step of an existing worker that exceeded the limit: its end time after the request, and its
-            duration beyond a normal step.
+        stages: Time from the request until the new worker was forked, had registered, was a member,
+            was connected to the ring, had caught up, was assigned micro-batches, and was active.
+        long_gaps: For each step of an existing worker that exceeded the limit: its end time after
+            the request, and its duration beyond a normal step.
     """
 
     gap_s: float
@@ -77,10 +89,15 @@ class Join:
 
 def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
     """Measure `joins` consecutive joins, and return the JSON report."""
-    details: dict[str, Any] = {"workers": workers, "seconds_elsewhere": elsewhere, "machine": machine.describe()}
+    details: dict[str, Any] = {
+        "workers": workers,
+        "seconds_elsewhere": elsewhere,
+        "machine": machine.describe(),
+    }
     if workers + 1 > machine.cores():
         print(
-            f"only {machine.cores()} cores for {workers + 1} workers: the gaps include CPU contention",
+            f"only {machine.cores()} cores for {workers + 1} workers: the gaps include CPU "
+            "contention",
             file=sys.stderr,
         )
     found = []
@@ -98,11 +115,17 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
         with job.listening() as (bus, log):
             for _ in range(joins):
                 since = _wait_for_baseline(reader, offspring, workers)
-                found.append(_join(bus, log.received, reader, offspring, workers=workers, since=since))
+                found.append(
+                    _join(bus, log.received, reader, offspring, workers=workers, since=since)
+                )
                 print(found[-1], file=sys.stderr, flush=True)
                 reader.forget(time.time() - 60.0)
                 bus.publish(NAME, JobScaled(workers=workers))
-                wait_for("the exit of the added worker", lambda: len(log.of(WorkerExited)) == len(found), WITHIN)
+                wait_for(
+                    "the exit of the added worker",
+                    lambda: len(log.of(WorkerExited)) == len(found),
+                    WITHIN,
+                )
         job.stop()
     details["joins"] = [asdict(join) for join in found]
     details["load_1m_at_end"] = machine.load()
@@ -110,7 +133,13 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
 
 
 def _join(
-    bus: BusThread, log: Sequence[Received], reader: Reader, offspring: ProcessTracker, *, workers: int, since: float
+    bus: BusThread,
+    log: Sequence[Received],
+    reader: Reader,
+    offspring: ProcessTracker,
+    *,
+    workers: int,
+    since: float,
 ) -> Join:
     before = set(latest_steps(reader.look())) & set(offspring.alive())
     generation = max(record.generation for record in reader.look() if record.pid in before)
@@ -199,7 +228,9 @@ def stages_of(log: Sequence[Received], requested_at: float) -> dict[str, float]:
                 found["linked"] = max(seconds, found.get("linked", 0.0))
             case WorkerCaughtUp(worker=worker) if worker == new_worker:
                 found.setdefault("caught_up", seconds)
-            case ShardsPlanned() if any(r.worker == new_worker and r.end > r.first for r in event.ranges):
+            case ShardsPlanned() if any(
+                r.worker == new_worker and r.end > r.first for r in event.ranges
+            ):
                 found.setdefault("planned", seconds)
             case _:
                 pass
@@ -210,18 +241,27 @@ def summary(joins: Sequence[Join]) -> dict[str, Any]:
     """Return the median and maximum gap, and the median time until a joining worker is active."""
     return {
         "gap_s": median_and_max([join.gap_s for join in joins]),
-        "active_after_s": {"median": median_and_max([join.active_after_s for join in joins])["median"]},
+        "active_after_s": {
+            "median": median_and_max([join.active_after_s for join in joins])["median"]
+        },
     }
 
 
 def misses(found: dict[str, Any]) -> list[str]:
     """Return a message if the median gap exceeds its limit."""
     gap = found["gap_s"]["median"]
-    return [f"the median gap is {gap} s; the limit is {MAX_GAP} s"] if gap is None or gap > MAX_GAP else []
+    return (
+        [f"the median gap is {gap} s; the limit is {MAX_GAP} s"]
+        if gap is None or gap > MAX_GAP
+        else []
+    )
 
 
 def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) -> float:
-    """Wait until all workers have trained undisturbed for several seconds and steps. Returns when that started."""
+    """Wait until all workers have trained undisturbed for several seconds and steps.
+
+    Returns when that started.
+    """
     start_time = time.time()
 
     def all_training() -> bool:
@@ -232,7 +272,11 @@ def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) 
 
     def long_enough() -> bool:
         counts = Counter(record.pid for record in reader.look() if record.time > since)
-        return time.time() - since >= BASELINE_SECONDS and len(counts) == workers and min(counts.values()) >= STEPS
+        return (
+            time.time() - since >= BASELINE_SECONDS
+            and len(counts) == workers
+            and min(counts.values()) >= STEPS
+        )
 
     wait_for(f"{STEPS} steps", long_enough, WITHIN, every=0.2)
     return since
@@ -241,12 +285,20 @@ def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"The exit status is 1 if the median gap exceeds a normal step by more than {MAX_GAP:g} s.",
+        epilog=(
+            "The exit status is 1 if the median gap exceeds a normal step by more than "
+            f"{MAX_GAP:g} s."
+        ),
     )
     parser.add_argument("--joins", type=int, default=5)
-    parser.add_argument("--workers", type=int, default=1, help="number of workers that train before each join")
     parser.add_argument(
-        "--elsewhere", type=float, default=0.05, help="seconds of sleep per micro-batch, to simulate an accelerator"
+        "--workers", type=int, default=1, help="number of workers that train before each join"
+    )
+    parser.add_argument(
+        "--elsewhere",
+        type=float,
+        default=0.05,
+        help="seconds of sleep per micro-batch, to simulate an accelerator",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()

@@ -2,9 +2,9 @@
 
     python bench/late_resume.py --json
 
-One of two ranks is killed in step 350, and in a second run in step 1,400. `resume_s` is the time from the kill until
-rank 0 has its first batch. Both runs must give the weights of the script without `State` under torchrun. Exit status 1
-means a missed target.
+One of two ranks is killed in step 350, and in a second run in step 1,400. `resume_s` is the time
+from the kill until rank 0 has its first batch. Both runs must give the weights of the script
+without `State` under torchrun. Exit status 1 means a missed target.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ def run(launcher: list[str], directory: Path, kill_at: int) -> str:
     log = directory / "output.log"
     variables = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(directory / "home")}
     with ProcessTracker() as tracker:
-        process = tracker.start([*launcher, SCRIPT, str(kill_at)], tag="job", log=log, env=variables, cwd=directory)
+        process = tracker.start(
+            [*launcher, SCRIPT, str(kill_at)], tag="job", log=log, env=variables, cwd=directory
+        )
         deadline, ready = time.monotonic() + TIMEOUT, directory / "ready"
         while process.poll() is None and time.monotonic() < deadline:
             if not ready.exists() and standbys.have_announced(log):
@@ -46,7 +48,9 @@ def run(launcher: list[str], directory: Path, kill_at: int) -> str:
                 ready.touch()
             time.sleep(0.2)
         if process.returncode != 0:
-            raise SystemExit(f"the run failed or timed out:\n{log.read_text(errors='replace')[-4000:]}")
+            raise SystemExit(
+                f"the run failed or timed out:\n{log.read_text(errors='replace')[-4000:]}"
+            )
     return (directory / "result").read_text()
 
 
@@ -66,21 +70,33 @@ def measure(root: Path) -> dict[str, Any]:
 
 
 def missed_targets(report: dict[str, Any]) -> list[str]:
-    missed = [f"the {name} resume gave other weights" for name in KILL_STEPS if not report[name]["identical"]]
+    missed = [
+        f"the {name} resume gave other weights"
+        for name in KILL_STEPS
+        if not report[name]["identical"]
+    ]
     if report["late"]["resumed_at"] <= KILL_STEPS["early"]:
-        missed.append(f"the late run resumed at step {report['late']['resumed_at']}, so nothing was compared")
+        missed.append(
+            f"the late run resumed at step {report['late']['resumed_at']}, so nothing was compared"
+        )
     if report["extra_s"] > MAX_EXTRA_SECONDS:
         missed.append(f"the late resume took {report['extra_s']} s longer than the early one")
     return missed
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="bench-") as path:
         report = measure(Path(path))
-    print(json.dumps(report, indent=2) if args.json else "\n".join(f"{name}: {row}" for name, row in report.items()))
+    print(
+        json.dumps(report, indent=2)
+        if args.json
+        else "\n".join(f"{name}: {row}" for name, row in report.items())
+    )
     missed = missed_targets(report)
     for message in missed:
         print(f"missed: {message}", file=sys.stderr)

@@ -71,7 +71,10 @@ class Watch:
         return sum(ranges.size(lease.done) for lease in self.leases.leases.values())
 
     def kill_at(self, done: int, number: int) -> bool:
-        """Kill a worker that holds a lease, once `done` shards are complete. Returns whether a worker was killed."""
+        """Kill a worker that holds a lease, once `done` shards are complete.
+
+        Returns whether a worker was killed.
+        """
         if self.done < done:
             return False
         held = [held for lease in self.leases.leases.values() for held in lease.held]
@@ -82,7 +85,12 @@ class Watch:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pids[worker], signal.SIGKILL)
             now = time.time()
-            shards = [n for entry in held if entry.holder[0] == worker for n in ranges.numbers(entry.shards)]
+            shards = [
+                n
+                for entry in held
+                if entry.holder[0] == worker
+                for n in ranges.numbers(entry.shards)
+            ]
             self.freed |= dict.fromkeys(shards, now)
             self.again += len(shards)
             return True
@@ -93,21 +101,31 @@ def measure(args: argparse.Namespace, home: Path) -> dict[str, Any]:
     """Run the job once, and return the JSON report."""
     watch = Watch()
     with ProcessTracker() as offspring:
-        job = Job(offspring, home, "leased.py", [str(args.shards), str(args.seconds), str(home)], workers=args.workers)
+        job = Job(
+            offspring,
+            home,
+            "leased.py",
+            [str(args.shards), str(args.seconds), str(home)],
+            workers=args.workers,
+        )
         job.start()
         try:
             with job.connected() as bus:
                 bus.follow(watch.on_event, job=NAME)
                 _kill(job, watch, args)
                 wait_for("all shards", lambda: watch.done == args.shards, WITHIN, every=0.02)
-                events = bus.call(lambda bus: bus.backlog(job=NAME, areas=READ, deadline=60.0), 60.0)
+                events = bus.call(
+                    lambda bus: bus.backlog(job=NAME, areas=READ, deadline=60.0), 60.0
+                )
             code = job.wait(60.0)
         except NotInTime:
             sys.stderr.write(job.printed())
             raise
     notes = [json.loads(file.read_text()) for file in home.glob("worker-*.json")]
     results, settled = results_of(events, "bench")
-    right = {number: from_bytes(data) for number, data in results.items()} == {n: n * n for n in range(args.shards)}
+    right = {number: from_bytes(data) for number, data in results.items()} == {
+        n: n * n for n in range(args.shards)
+    }
     return {
         "done_once": code == 0 and settled == args.shards and right,
         "reissue_ms": median_and_max([1000 * seconds for seconds in watch.reissued], 1),
@@ -131,7 +149,9 @@ def _kill(job: Job, watch: Watch, args: argparse.Namespace) -> None:
 
 def main() -> int:
     """Run the benchmark, and return 1 if it misses a target."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--shards", type=int, default=10_000)
     parser.add_argument("--workers", type=int, default=8)
     parser.add_argument("--kills", type=int, default=20)
@@ -141,7 +161,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="bench-lease-") as home:
         report = measure(args, Path(home))
     print(
-        json.dumps(report, indent=2) if args.json else "\n".join(f"{name:20} {value}" for name, value in report.items())
+        json.dumps(report, indent=2)
+        if args.json
+        else "\n".join(f"{name:20} {value}" for name, value in report.items())
     )
     median = report["reissue_ms"]["median"]
     return 0 if report["done_once"] and (median is None or median <= MAX_REISSUE_MS) else 1

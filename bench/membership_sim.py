@@ -3,8 +3,9 @@
     python bench/membership_sim.py --nodes 1000 --crash 32 --loss 0.01 --json
     python bench/membership_sim.py                                              # Check all targets.
 
-The simulation runs the real membership reducer and gossip protocol with a simulated clock, broker and network (2 ± 1 ms
-latency). The results are therefore independent of the machine, and reproducible for a given seed.
+The simulation runs the real membership reducer and gossip protocol with a simulated clock, broker
+and network (2 ± 1 ms latency). The results are therefore independent of the machine, and
+reproducible for a given seed.
 
     first_s, last_s     Time from the crash until the first and the last crashed node is evicted.
     false_evictions     Healthy members that were evicted.
@@ -34,7 +35,10 @@ IDLE = 120.0
 
 @dataclasses.dataclass(frozen=True)
 class Target:
-    """A simulation and its target. `within` is the time limit for all evictions, or None if none may occur."""
+    """A simulation and its target.
+
+    `within` is the time limit for all evictions, or None if none may occur.
+    """
 
     name: str
     order: MeasureConfig
@@ -53,11 +57,25 @@ class Target:
 def targets(*, quick: bool) -> list[Target]:
     many, idle = (200, 30.0) if quick else (1000, IDLE)
     crashes = (1, many // 4) if quick else (1, 32, 250)
-    found = [Target(f"{many} nodes, {n} crash", MeasureConfig(many, n, 0.01), WHOLE_CUT) for n in crashes]
-    found.append(Target(f"{many} nodes, 5 % loss", MeasureConfig(many, 0, 0.05, seconds=idle), None))
-    found.append(Target(f"{many} nodes, 10 % starved", MeasureConfig(many, 0, 0.01, starved=0.1, seconds=idle), None))
+    found = [
+        Target(f"{many} nodes, {n} crash", MeasureConfig(many, n, 0.01), WHOLE_CUT) for n in crashes
+    ]
+    found.append(
+        Target(f"{many} nodes, 5 % loss", MeasureConfig(many, 0, 0.05, seconds=idle), None)
+    )
+    found.append(
+        Target(
+            f"{many} nodes, 10 % starved",
+            MeasureConfig(many, 0, 0.01, starved=0.1, seconds=idle),
+            None,
+        )
+    )
     if not quick:
-        found.append(Target("10000 nodes, 256 crash", MeasureConfig(10_000, 256, 0.01, seconds=2.5), WHOLE_CUT))
+        found.append(
+            Target(
+                "10000 nodes, 256 crash", MeasureConfig(10_000, 256, 0.01, seconds=2.5), WHOLE_CUT
+            )
+        )
     return found
 
 
@@ -69,26 +87,37 @@ def simulate(order: MeasureConfig) -> dict[str, Any]:
 
 
 def line(name: str, found: dict[str, Any]) -> str:
-    first, last = (f"{found[key]:.2f}" if found[key] is not None else "-" for key in ("first_s", "last_s"))
+    first, last = (
+        f"{found[key]:.2f}" if found[key] is not None else "-" for key in ("first_s", "last_s")
+    )
     return (
         f"{name:30} first {first:>6} s  last {last:>6} s  {found['world_changes']:3} changes  "
-        f"{found['false_evictions']:3} false  {found['msgs_per_node_s']} packets {found['bytes_per_node_s']} B/node/s"
+        f"{found['false_evictions']:3} false  {found['msgs_per_node_s']} packets "
+        f"{found['bytes_per_node_s']} B/node/s"
     )
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--nodes", type=int)
     parser.add_argument("--crash", type=int, default=1)
     parser.add_argument("--loss", type=float, default=0.01)
     parser.add_argument("--starved", type=float, default=0.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--seconds", type=float, default=6.0, help="simulated seconds after the crash")
-    parser.add_argument("--quick", action="store_true", help="check the targets with only 200 nodes")
+    parser.add_argument(
+        "--seconds", type=float, default=6.0, help="simulated seconds after the crash"
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help="check the targets with only 200 nodes"
+    )
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if args.nodes is not None:
-        order = MeasureConfig(args.nodes, args.crash, args.loss, args.seed, args.starved, args.seconds)
+        order = MeasureConfig(
+            args.nodes, args.crash, args.loss, args.seed, args.starved, args.seconds
+        )
         found = simulate(order)
         print(json.dumps(found, indent=2) if args.json else line(f"{args.nodes} nodes", found))
         return 1 if found["false_evictions"] else 0

@@ -1,11 +1,11 @@
 """Compares the peak memory of ring mode and of DDP while they fine-tune distilgpt2: `python bench/memory.py --json`.
 
-Memory is the proportional set size (PSS) of the whole process tree, including the launcher and the control plane. Both
-systems train for a few steps and save a checkpoint. The block size is the number of slots per worker of a job with two
-workers. The model is downloaded from Hugging Face.
+Memory is the proportional set size (PSS) of the whole process tree, including the launcher and the
+control plane. Both systems train for a few steps and save a checkpoint. The block size is the
+number of slots per worker of a job with two workers. The model is downloaded from Hugging Face.
 
-The exit status is 1 if ring mode needs more than 1.5 times the memory of DDP, or if a worker needs more than two
-further gradient sizes with 32 slots or as the only worker.
+The exit status is 1 if ring mode needs more than 1.5 times the memory of DDP, or if a worker needs
+more than two further gradient sizes with 32 slots or as the only worker.
 """
 
 from __future__ import annotations
@@ -28,7 +28,12 @@ GRADIENT_GB = 81_912_576 * 4 / 1e9
 MAX_RATIO = 1.5
 MAX_GROWTH = 2.0
 SCRIPT = str(SCRIPTS / "fine_tune.py")
-RING_RUNS = {"ring": (2, 8), "ring_32_slots": (2, 32), "ring_1_worker": (1, 8), "ring_3_workers": (3, 8)}
+RING_RUNS = {
+    "ring": (2, 8),
+    "ring_32_slots": (2, 32),
+    "ring_1_worker": (1, 8),
+    "ring_3_workers": (3, 8),
+}
 """The number of workers and of slots of each run."""
 
 
@@ -36,8 +41,13 @@ def peak_memory(command: list[str]) -> dict[str, float]:
     """Run a Python module, and return the peak PSS in GB of its process tree and of the largest process in it."""
     total = largest = 0
     with tempfile.TemporaryDirectory(prefix="bench-") as directory, ProcessTracker() as offspring:
-        log, env = Path(directory, "printed.log"), {"REKNIT_HOME": directory, "OMP_NUM_THREADS": "1"}
-        process = offspring.start([sys.executable, "-m", *command], tag="job", log=log, env=env, cwd=Path(directory))
+        log, env = (
+            Path(directory, "printed.log"),
+            {"REKNIT_HOME": directory, "OMP_NUM_THREADS": "1"},
+        )
+        process = offspring.start(
+            [sys.executable, "-m", *command], tag="job", log=log, env=env, cwd=Path(directory)
+        )
         root = psutil.Process(process.pid)
         while process.poll() is None:
             sizes = [0]
@@ -47,15 +57,29 @@ def peak_memory(command: list[str]) -> dict[str, float]:
             total, largest = max(total, sum(sizes)), max(largest, *sizes)
             time.sleep(0.1)
         if process.returncode:
-            raise RuntimeError(f"{command[0]} exited with code {process.returncode}:\n{log.read_text()[-3000:]}")
+            raise RuntimeError(
+                f"{command[0]} exited with code {process.returncode}:\n{log.read_text()[-3000:]}"
+            )
     return {"total_gb": round(total / 1e9, 2), "worker_gb": round(largest / 1e9, 2)}
 
 
 def measure() -> dict[str, Any]:
-    runs = {"ddp": peak_memory(["torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "ddp"])}
+    runs = {
+        "ddp": peak_memory(
+            ["torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "ddp"]
+        )
+    }
     for name, (workers, slots) in RING_RUNS.items():
-        flags = ["--ring", "--standalone", f"--nproc-per-node={workers}", f"--block-size={slots // 2}", "--threads=1"]
-        runs[name] = peak_memory(["reknit.cli", "run", *flags, "--last-call=120", SCRIPT, "ring", f"--slots={slots}"])
+        flags = [
+            "--ring",
+            "--standalone",
+            f"--nproc-per-node={workers}",
+            f"--block-size={slots // 2}",
+            "--threads=1",
+        ]
+        runs[name] = peak_memory(
+            ["reknit.cli", "run", *flags, "--last-call=120", SCRIPT, "ring", f"--slots={slots}"]
+        )
         print(name, runs[name], file=sys.stderr, flush=True)
     return {
         "ratio": round(runs["ring"]["total_gb"] / runs["ddp"]["total_gb"], 2),
@@ -69,14 +93,24 @@ def measure() -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     report = measure()
-    print(json.dumps(report, indent=2) if args.json else f"{report['ratio']} times the memory of DDP: {report['runs']}")
+    print(
+        json.dumps(report, indent=2)
+        if args.json
+        else f"{report['ratio']} times the memory of DDP: {report['runs']}"
+    )
     misses = [f"{report['ratio']} times the memory of DDP"] if report["ratio"] > MAX_RATIO else []
     growth = report["growth_in_gradients"]
-    misses += [f"{name} needs {more} further gradient sizes" for name, more in growth.items() if more > MAX_GROWTH]
+    misses += [
+        f"{name} needs {more} further gradient sizes"
+        for name, more in growth.items()
+        if more > MAX_GROWTH
+    ]
     for miss in misses:
         print(f"missed: {miss}", file=sys.stderr)
     return 1 if misses else 0

@@ -1,7 +1,7 @@
 """Measures the monitor's alert latency and false alerts: `python bench/monitor.py --json`.
 
-Four workers train a small model. At first no faults are injected, but other processes take CPU time in bursts; any
-alert in this phase is a false alert. Faults are then injected one at a time.
+Four workers train a small model. At first no faults are injected, but other processes take CPU time
+in bursts; any alert in this phase is a false alert. Faults are then injected one at a time.
 
     alert_s     Seconds from the fault until its alert is in the event log, including the alert's hold time.
 """
@@ -32,7 +32,10 @@ WORKERS = 4
 VICTIM = "n0-1"
 MEMORY_MIB = 4000
 """Memory limit of all workers together, in MiB."""
-NOISE = "import random, time\nwhile True:\n    end = time.time() + random.random()\n    while time.time() < end: pass\n"
+NOISE = (
+    "import random, time\nwhile True:\n    end = time.time() + random.random()\n    while "
+    "time.time() < end: pass\n"
+)
 NOISE += "    time.sleep(random.random())\n"
 RECOVERY_TIMEOUT = 90.0
 """Timeout in seconds for the job to become healthy again after a fault."""
@@ -95,7 +98,9 @@ def script_fault(kind: str) -> Callable[[Stage], None]:
 FAULTS = {
     "worker-lost": Fault(lambda stage: stage.signal(signal.SIGKILL), 2.0),
     "worker-failed": Fault(script_fault("raise"), 5.0),
-    "worker-stuck": Fault(lambda s: s.signal(signal.SIGSTOP), 5.0, lambda s: s.signal(signal.SIGCONT)),
+    "worker-stuck": Fault(
+        lambda s: s.signal(signal.SIGSTOP), 5.0, lambda s: s.signal(signal.SIGCONT)
+    ),
     "straggler": Fault(script_fault("slow"), 30.0),
     "memory-low:growth": Fault(script_fault("leak"), 60.0),
     "no-progress": Fault(script_fault("hang"), 30.0),
@@ -103,20 +108,35 @@ FAULTS = {
         lambda s: s.signal_agent(signal.SIGSTOP), 25.0, lambda s: s.signal_agent(signal.SIGCONT)
     ),
     "straggler:worsening": Fault(script_fault("slower"), 150.0),
-    "non-finite-values:loss": Fault(lambda stage: stage.set_fault(f"all nan {stage.step() + 100}"), 30.0),
+    "non-finite-values:loss": Fault(
+        lambda stage: stage.set_fault(f"all nan {stage.step() + 100}"), 30.0
+    ),
 }
-"""Faults by the alert that they must raise, as `name` or `name:variant`. The last one corrupts the weights."""
+"""Faults by the alert that they must raise, as `name` or `name:variant`.
+
+The last one corrupts the weights.
+"""
 
 
 def count_false_alerts(stage: Stage, offspring: ProcessTracker, seconds: float) -> dict[str, Any]:
     """Disturb the job with bursts of CPU load, and return the false alerts that this causes."""
     before = len(stage.raised)
     for i in range(2):
-        offspring.start([sys.executable, "-c", NOISE], tag=f"noise{i}", log=stage.job.log_file, env={}, cwd=Path("/"))
+        offspring.start(
+            [sys.executable, "-c", NOISE],
+            tag=f"noise{i}",
+            log=stage.job.log_file,
+            env={},
+            cwd=Path("/"),
+        )
     time.sleep(seconds)
     for i in range(2):
         offspring.kill(f"noise{i}")
-    false = [f"{a.alert} ({a.subject}): {a.reason}" for _, a in stage.raised[before:] if a.state == "raised"]
+    false = [
+        f"{a.alert} ({a.subject}): {a.reason}"
+        for _, a in stage.raised[before:]
+        if a.state == "raised"
+    ]
     return {"seconds": seconds, "false_alerts": len(false), "alerts": false}
 
 
@@ -177,14 +197,23 @@ def main() -> int:
         "--calm",
         type=float,
         default=60.0,
-        help="seconds without faults in which false alerts are counted; use 600 for a full measurement",
+        help=(
+            "seconds without faults in which false alerts are counted; use 600 for a full "
+            "measurement"
+        ),
     )
-    parser.add_argument("--only", default=",".join(FAULTS), help=f"comma-separated alerts to test: {', '.join(FAULTS)}")
+    parser.add_argument(
+        "--only",
+        default=",".join(FAULTS),
+        help=f"comma-separated alerts to test: {', '.join(FAULTS)}",
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     names = [name for name in args.only.split(",") if name]
     if unknown := set(names) - set(FAULTS):
-        parser.error(f"unknown alert {', '.join(sorted(unknown))}; choose from: {', '.join(FAULTS)}")
+        parser.error(
+            f"unknown alert {', '.join(sorted(unknown))}; choose from: {', '.join(FAULTS)}"
+        )
     document: dict[str, Any] = {"machine": machine.describe(), "alert_s": {}}
     with (
         tempfile.TemporaryDirectory(prefix="reknit-monitor-") as home,

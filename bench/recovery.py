@@ -1,9 +1,9 @@
 """Measures how long a fault interrupts training: `python bench/recovery.py --event kill-worker --json`.
 
-Three single-threaded workers train an MLP with 1.0 M parameters and a global batch of 64, and log the time of each
-step. A fault is injected into a random worker, and the job is then restored to its full size. The next fault follows
-0.5 to 1.5 s after all workers are training again, and hits one of the least affected workers. The faults (`--event`)
-are:
+Three single-threaded workers train an MLP with 1.0 M parameters and a global batch of 64, and log
+the time of each step. A fault is injected into a random worker, and the job is then restored to its
+full size. The next fault follows 0.5 to 1.5 s after all workers are training again, and hits one of
+the least affected workers. The faults (`--event`) are:
 
     kill-worker   SIGKILL of a worker process.
     kill-node     SIGKILL of a node's launcher, agent and worker. A new node replaces it.
@@ -22,14 +22,15 @@ The results for each fault are:
     whole_again_s   Time until all workers, including the replacement, are training. Only a worker's first fault
                     in a run counts, because later restarts are delayed by backoff.
 
-The system `reknit` is ring mode. The other systems are measured with the faults that they support: torchrun (DDP over
-gloo), NVIDIA's ft_launcher and restart mode with the same script, ring mode with a script that imports transformers,
-and torchft with the settings of its README and with short timeouts. ft_launcher and torchft have separate environments
-(see peer_environments.py). `whole_again` contains the ratios.
+The system `reknit` is ring mode. The other systems are measured with the faults that they support:
+torchrun (DDP over gloo), NVIDIA's ft_launcher and restart mode with the same script, ring mode with
+a script that imports transformers, and torchft with the settings of its README and with short
+timeouts. ft_launcher and torchft have separate environments (see peer_environments.py).
+`whole_again` contains the ratios.
 
-`--systems reknit-restart,torchrun` compares these two launchers in detail instead (see restart_comparison.py), and
-reports the results under `restart_mode`. If ft_launcher is listed too, it runs the same four scripts, without a
-target. `--parts` selects among:
+`--systems reknit-restart,torchrun` compares these two launchers in detail instead (see
+restart_comparison.py), and reports the results under `restart_mode`. If ft_launcher is listed too,
+it runs the same four scripts, without a target. `--parts` selects among:
 
     plain, transformers, lightning, side-effects
                  The script without further imports, with a framework, or with a package that starts a thread, opens a
@@ -70,7 +71,10 @@ from harness.system_torchrun import Torchrun
 
 @dataclass(frozen=True)
 class Target:
-    """reknit's recovery targets for one kind of fault, in seconds. No step may be lost and no survivor restarted."""
+    """reknit's recovery targets for one kind of fault, in seconds.
+
+    No step may be lost and no survivor restarted.
+    """
 
     median: float | None = None
     worst: float | None = None
@@ -106,13 +110,17 @@ SYSTEMS: dict[str, type[Reknit] | type[Torchrun] | type[Torchft]] = {
 WHOLE_AGAIN = {
     "transformers_vs_torch": ("reknit-transformers", "reknit", 1.5),
 }
-"""For each ratio of median `whole_again_s`: the two systems that are compared, and the maximum allowed ratio."""
+"""For each ratio of median `whole_again_s`: the two systems that are compared, and the maximum
+allowed ratio.
+"""
 MIN_SPEEDUP = 80.0
 """How many times as fast as torchrun ring mode must recover from a killed worker."""
 TOGETHER = {"torchft": ("torchft", "torchft-tuned")}
 """Names of systems that are measured with more than one setting."""
 DEFAULT_PEER_COUNT = 3
-"""Default number of faults for systems other than ring mode, whose recoveries take seconds to minutes."""
+"""Default number of faults for systems other than ring mode, whose recoveries take seconds to
+minutes.
+"""
 
 
 @dataclass(frozen=True)
@@ -123,7 +131,8 @@ class Options:
         count, peer_count: The number of faults for ring mode, and for each other system.
         keep: If given, the directory in which the jobs' state directories are kept.
         parts: The parts of the comparison of restart mode with torchrun.
-        interpreters: The interpreter of each peer by name, or None for that of its cached environment.
+        interpreters: The interpreter of each peer by name, or None for that of its cached
+            environment.
     """
 
     event: str
@@ -147,7 +156,10 @@ def measure(name: str, options: Options) -> list[FaultResult]:
     run = 0
     while len(faults) < count:
         run += 1
-        with ProcessTracker() as offspring, _run_directory(options.keep, f"{name}-{options.event}-{run}") as directory:
+        with (
+            ProcessTracker() as offspring,
+            _run_directory(options.keep, f"{name}-{options.event}-{run}") as directory,
+        ):
             system = SYSTEMS[name](offspring, directory, options.event, options.workers)
             these: list[FaultResult] = []
             try:
@@ -197,11 +209,15 @@ def summary(event: str, faults: list[FaultResult]) -> dict[str, Any]:
         "steps_lost": median_and_max([s.steps_lost for s in faults if s.steps_lost is not None], 1),
         "pids_kept": all(s.pids_kept for s in faults),
         "unrecovered": sum(s.recover_s is None for s in faults),
-        "whole_again_s": median_and_max([s.whole_again_s for s in faults if s.whole_again_s and not s.earlier]),
+        "whole_again_s": median_and_max(
+            [s.whole_again_s for s in faults if s.whole_again_s and not s.earlier]
+        ),
     }
     if TARGETS[event].gap is not None:
         found["gap_s"] = median_and_max([s.gap_s for s in faults if s.gap_s is not None])
-        found["calm_gap_s"] = median_and_max([s.calm_gap_s for s in faults if s.calm_gap_s is not None])
+        found["calm_gap_s"] = median_and_max(
+            [s.calm_gap_s for s in faults if s.calm_gap_s is not None]
+        )
     return found
 
 
@@ -231,7 +247,9 @@ def misses(event: str, results: dict[str, Any]) -> list[str]:
 
 def ratios(document: dict[str, Any]) -> dict[str, float]:
     """Return the ratios in `WHOLE_AGAIN` for which both systems were measured."""
-    medians = {name: document.get(name, {}).get("whole_again_s", {}).get("median") for name in SYSTEMS}
+    medians = {
+        name: document.get(name, {}).get("whole_again_s", {}).get("median") for name in SYSTEMS
+    }
     return {
         name: round(medians[system] / medians[peer], 3)
         for name, (system, peer, _) in WHOLE_AGAIN.items()
@@ -240,7 +258,10 @@ def ratios(document: dict[str, Any]) -> dict[str, float]:
 
 
 def prepare(name: str, options: Options) -> dict[str, str]:
-    """Install a system if necessary. Returns its settings and version, or under "skipped" why it cannot be measured."""
+    """Install a system if necessary.
+
+    Returns its settings and version, or under "skipped" why it cannot be measured.
+    """
     system = SYSTEMS[name]
     if system is Reknit:
         return {}
@@ -264,7 +285,11 @@ def _skip(name: str, reason: str) -> dict[str, str]:
 def measured(systems: list[str], options: Options) -> dict[str, Any]:
     """Measure the systems one after another, and return the JSON report."""
     document: dict[str, Any] = {}
-    details: dict[str, Any] = {"event": options.event, "workers": options.workers, "seed": options.seed}
+    details: dict[str, Any] = {
+        "event": options.event,
+        "workers": options.workers,
+        "seed": options.seed,
+    }
     details["machine"] = machine.describe()
     for name in systems:
         document[name] = prepare(name, options)
@@ -294,9 +319,13 @@ def measured(systems: list[str], options: Options) -> dict[str, Any]:
         document["misses"] = misses(options.event, document["reknit"])
     if options.event == "kill-worker" and {"reknit", "torchrun"} <= set(systems):
         ours, theirs = (document[name]["recover_s"]["median"] for name in ("reknit", "torchrun"))
-        document["speedup_over_torchrun"] = speedup = round(theirs / ours, 1) if ours and theirs else 0.0
+        document["speedup_over_torchrun"] = speedup = (
+            round(theirs / ours, 1) if ours and theirs else 0.0
+        )
         if speedup < MIN_SPEEDUP:
-            document["misses"].append(f"the recovery is {speedup} times as fast as torchrun's, not {MIN_SPEEDUP:g}")
+            document["misses"].append(
+                f"the recovery is {speedup} times as fast as torchrun's, not {MIN_SPEEDUP:g}"
+            )
     if compares_launchers:
         document["misses"] += restart_comparison.misses(document["restart_mode"])
     if unrecovered := document.get("reknit-restart", {}).get("unrecovered"):
@@ -313,53 +342,88 @@ def main() -> int:
     targets = "; ".join(f"{event}: {target}" for event, target in TARGETS.items())
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"Exits with 1 if reknit misses a target. Targets: {targets}. In addition, no step may be lost and "
-        "no survivor restarted. The targets assume at least 50 faults on an otherwise idle machine. If both "
-        "systems are measured: "
+        epilog=(
+            f"Exits with 1 if reknit misses a target. Targets: {targets}. In addition, no step "
+            "may be lost and no survivor restarted. The targets assume at least 50 faults on an "
+            "otherwise idle machine. If both systems are measured: "
+        )
         + "; ".join(
             f"time until all workers train again with {a} ≤ {max_ratio} × {b}"
             for a, b, max_ratio in WHOLE_AGAIN.values()
         )
         + f"; for reknit-restart, {restart_comparison.TARGETS}",
     )
-    parser.add_argument("--systems", default="reknit", help=f"comma-separated systems to measure: {', '.join(SYSTEMS)}")
+    parser.add_argument(
+        "--systems",
+        default="reknit",
+        help=f"comma-separated systems to measure: {', '.join(SYSTEMS)}",
+    )
     parser.add_argument("--event", choices=ANY, default="kill-worker")
-    parser.add_argument("--count", type=int, default=10, help="number of faults for reknit's ring mode")
+    parser.add_argument(
+        "--count", type=int, default=10, help="number of faults for reknit's ring mode"
+    )
     parser.add_argument(
         "--peer-count",
         type=int,
-        help=f"number of faults for each other system (default: --count, but at most {DEFAULT_PEER_COUNT})",
+        help=(
+            "number of faults for each other system (default: --count, but at most "
+            f"{DEFAULT_PEER_COUNT})"
+        ),
     )
     parser.add_argument(
         "--parts",
         default=",".join(restart_comparison.PARTS),
-        help="comma-separated parts of the comparison of reknit-restart with torchrun (default: %(default)s)",
+        help=(
+            "comma-separated parts of the comparison of reknit-restart with torchrun (default: "
+            "%(default)s)"
+        ),
     )
     parser.add_argument("--workers", type=int, default=3)
-    parser.add_argument("--seed", type=int, default=0, help="seed for the choice of victims and delays")
     parser.add_argument(
-        "--torchft-python", type=Path, metavar="PATH", help="Python interpreter that has torchft installed"
+        "--seed", type=int, default=0, help="seed for the choice of victims and delays"
     )
     parser.add_argument(
-        "--ft-launcher-python", type=Path, metavar="PATH", help="Python interpreter that has ft_launcher installed"
+        "--torchft-python",
+        type=Path,
+        metavar="PATH",
+        help="Python interpreter that has torchft installed",
     )
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each job's state directory (REKNIT_HOME) in DIR")
+    parser.add_argument(
+        "--ft-launcher-python",
+        type=Path,
+        metavar="PATH",
+        help="Python interpreter that has ft_launcher installed",
+    )
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="keep each job's state directory (REKNIT_HOME) in DIR",
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
-    systems = [variant for name in args.systems.split(",") for variant in TOGETHER.get(name, (name,))]
+    systems = [
+        variant for name in args.systems.split(",") for variant in TOGETHER.get(name, (name,))
+    ]
     if unknown := set(systems) - set(SYSTEMS):
         parser.error(f"unknown system {', '.join(unknown)}; choose from: {', '.join(SYSTEMS)}")
     parts = tuple(args.parts.split(","))
     if unknown := set(parts) - set(restart_comparison.PARTS):
-        parser.error(f"unknown part {', '.join(unknown)}; choose from: {', '.join(restart_comparison.PARTS)}")
+        parser.error(
+            f"unknown part {', '.join(unknown)}; choose from: {', '.join(restart_comparison.PARTS)}"
+        )
     if args.event == "silent-host":
         try:
             own_network()
         except NoNetworks as error:
             parser.exit(1, f"failed to create network namespaces: {error}\n")
-    peer_count = args.peer_count if args.peer_count is not None else min(args.count, DEFAULT_PEER_COUNT)
+    peer_count = (
+        args.peer_count if args.peer_count is not None else min(args.count, DEFAULT_PEER_COUNT)
+    )
     interpreters = {"torchft": args.torchft_python, "ft_launcher": args.ft_launcher_python}
-    options = Options(args.event, args.workers, args.count, peer_count, args.seed, args.keep, parts, interpreters)
+    options = Options(
+        args.event, args.workers, args.count, peer_count, args.seed, args.keep, parts, interpreters
+    )
     document = measured(systems, options)
     if args.json:
         print(json.dumps(document, indent=2))

@@ -1,8 +1,9 @@
 """Measures reduction servers and bf16 gradients: `python bench/reduction.py --json`.
 
-In the first two sections, four workers with one slot each and four servers run on separate hosts (network namespaces).
-Both directions of every host are limited to the same rate, which is low enough that two cores are not the bottleneck.
-Workers cannot share memory across namespaces, so all gradients cross these links.
+In the first two sections, four workers with one slot each and four servers run on separate hosts
+(network namespaces). Both directions of every host are limited to the same rate, which is low
+enough that two cores are not the bottleneck. Workers cannot share memory across namespaces, so all
+gradients cross these links.
 
 allreduce   The ring, gloo, four servers, four servers with bf16, and a single server, which is slower than the ring.
             The systems alternate, and each ratio is the median over the rounds. The report also shows what
@@ -18,8 +19,8 @@ recovery    The delay of the next step after a server or a worker is killed, alt
     training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.2.
     identical                      Whether all sums of reknit are bitwise identical to a left-to-right sum in torch.
 
-The exit status is 1 if a target is missed, a sum or a final hash differs, a server carries no chunks, or a killed
-server delays the next step longer than a killed worker does.
+The exit status is 1 if a target is missed, a sum or a final hash differs, a server carries no
+chunks, or a killed server delays the next step longer than a killed worker does.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ MIN_TRAINING_RATIO = 1.2
 """The minimum speed of a training step with four servers, relative to DDP."""
 WORKERS = SERVERS = 4
 TRAILER = 16
-"""The number of fp32 elements after the gradients, which stand for the loss and the sample count."""
+"""The number of fp32 elements after the gradients, which stand for the loss and the sample
+count.
+"""
 ALL_REDUCES = 2
 """The number of all-reduces in each measurement."""
 WARMUP_ATTEMPTS = 5
@@ -83,7 +86,10 @@ class ServersNotUsed(Exception):
 
 @contextlib.contextmanager
 def _workspace() -> Iterator[tuple[ProcessTracker, Path]]:
-    """Yield a process tracker and a temporary directory. After a timeout, print the output of the processes."""
+    """Yield a process tracker and a temporary directory.
+
+    After a timeout, print the output of the processes.
+    """
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
         ProcessTracker() as offspring,
@@ -98,7 +104,10 @@ def _workspace() -> Iterator[tuple[ProcessTracker, Path]]:
 
 @contextlib.contextmanager
 def _limited_network(mbit: float) -> Iterator[tuple[ProcessTracker, Path, Hosts]]:
-    with _workspace() as (offspring, directory), contextlib.closing(Hosts(offspring, directory, mbit=mbit)) as network:
+    with (
+        _workspace() as (offspring, directory),
+        contextlib.closing(Hosts(offspring, directory, mbit=mbit)) as network,
+    ):
         yield offspring, directory, network
         offspring.end()  # The processes need the bridge to shut down gracefully.
 
@@ -111,9 +120,13 @@ def expected_hash(floats: int, *, bf16: bool) -> str:
     import torch
 
     digest = hashlib.sha256()
-    for count, dtype in ((floats, torch.bfloat16 if bf16 else torch.float32), (TRAILER, torch.float32)):
+    for count, dtype in (
+        (floats, torch.bfloat16 if bf16 else torch.float32),
+        (TRAILER, torch.float32),
+    ):
         total, *others = (
-            torch.from_numpy(filled(slot, count)).view(torch.float32).to(dtype) for slot in range(WORKERS)
+            torch.from_numpy(filled(slot, count)).view(torch.float32).to(dtype)
+            for slot in range(WORKERS)
         )
         for gradient in others:
             total += gradient
@@ -128,7 +141,9 @@ def warm_up(group: Group, floats: int, servers: int) -> ReductionSelected:
         selected: ReductionSelected | None = group.reports()[0]["selected"]
         if selected is not None and len(selected.bandwidth) == servers:
             return selected
-    raise ServersNotUsed(f"the peers did not agree on {servers} servers; their latest choice is {selected}")
+    raise ServersNotUsed(
+        f"the peers did not agree on {servers} servers; their latest choice is {selected}"
+    )
 
 
 def describe_choice(selected: ReductionSelected) -> dict[str, Any]:
@@ -146,7 +161,14 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
     expected = {bf16: expected_hash(args.floats, bf16=bf16) for bf16 in (False, True)}
     with _limited_network(args.mbit) as (offspring, directory, network), ExitStack() as stack:
         hosts = [network.add() for _ in range(WORKERS)]
-        servers = Group("server", SERVERS, directory, offspring, stack, hosts=[network.add() for _ in range(SERVERS)])
+        servers = Group(
+            "server",
+            SERVERS,
+            directory,
+            offspring,
+            stack,
+            hosts=[network.add() for _ in range(SERVERS)],
+        )
         stack.callback(servers.end)
         server_flags = [f"--server={report['address']}" for report in servers.reports()]
 
@@ -154,11 +176,15 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
             (directory / name).mkdir()
             flags = ("--slots-each=1", f"--trailer={TRAILER}", *flags)
             system = "gloo" if name == "gloo" else "ring"
-            return Group(system, WORKERS, directory / name, offspring, stack, hosts=hosts, flags=flags)
+            return Group(
+                system, WORKERS, directory / name, offspring, stack, hosts=hosts, flags=flags
+            )
 
         used = {"ring": 0, "gloo": 0, "servers": SERVERS, "servers_bf16": SERVERS, "one_server": 1}
         groups = {
-            name: start(name, *server_flags[:count], *(["--bf16"] if name == "servers_bf16" else []))
+            name: start(
+                name, *server_flags[:count], *(["--bf16"] if name == "servers_bf16" else [])
+            )
             for name, count in used.items()
         }
         choices = {}
@@ -205,7 +231,10 @@ def summarize_times(ms: dict[str, list[float]]) -> dict[str, Any]:
     """Return the speedups and the median times, given each system's milliseconds per all-reduce in each round."""
 
     def speedup(system: str, baseline: str) -> float:
-        return round(statistics.median(old / new for old, new in zip(ms[baseline], ms[system], strict=True)), 3)
+        return round(
+            statistics.median(old / new for old, new in zip(ms[baseline], ms[system], strict=True)),
+            3,
+        )
 
     return {
         "ratio_vs_ring": speedup("servers", "ring"),
@@ -229,11 +258,17 @@ def _uses(log: Log, servers: Collection[str]) -> bool:
 def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
     """Run a job to its end, and return the median seconds per step and the hash of the final state.
 
-    Only the last third of the steps is measured, because each node imports torch once more after the first step.
+    Only the last third of the steps is measured, because each node imports torch once more after
+    the first step.
     """
     with _limited_network(args.mbit) as (offspring, directory, network):
         workers = Processes(offspring, directory)
-        options = [f"--model={MODEL}", f"--slots={WORKERS}", "--micro-batch=1", f"--steps={args.steps}"]
+        options = [
+            f"--model={MODEL}",
+            f"--slots={WORKERS}",
+            "--micro-batch=1",
+            f"--steps={args.steps}",
+        ]
         job = Job(
             offspring,
             directory,
@@ -253,14 +288,20 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             wait_for("the end of the job", job.ended, TIMEOUT, every=0.5)
             (finished,) = wait_for("the outcome of the job", lambda: log.of(JobFinished), 10.0)
         if finished.outcome != "completed":
-            raise RuntimeError(f"the job {system} did not complete: {finished.reason}\n{job.printed()}")
+            raise RuntimeError(
+                f"the job {system} did not complete: {finished.reason}\n{job.printed()}"
+            )
         if "--overlap is disabled" in job.log_file.read_text(errors="replace"):
             raise RuntimeError(f"a worker of the job {system} disabled --overlap:\n{job.printed()}")
         done = [record for record in workers.reader.look() if record.step >= 2 * args.steps // 3]
         since = min(record.time for record in done)
-        changed = any(isinstance(one.event, ReductionSelected) and one.time > since for one in log.received)
+        changed = any(
+            isinstance(one.event, ReductionSelected) and one.time > since for one in log.received
+        )
         if changed or not _uses(log, servers):
-            raise ServersNotUsed(f"the job {system} chose these servers: {log.of(ReductionSelected)}")
+            raise ServersNotUsed(
+                f"the job {system} chose these servers: {log.of(ReductionSelected)}"
+            )
     seconds = steplog.step_seconds(done, {record.pid for record in done}, since, math.inf)
     assert seconds is not None
     return seconds, finished.state_hash
@@ -269,13 +310,22 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
 def train_ddp(args: argparse.Namespace) -> float:
     """Train the same model with DDP over gloo, and return the median seconds per step."""
     with _limited_network(args.mbit) as (offspring, directory, network):
-        command = [sys.executable, str(SCRIPTS / "speed_ddp.py"), str(directory), f"--model={MODEL}"]
+        command = [
+            sys.executable,
+            str(SCRIPTS / "speed_ddp.py"),
+            str(directory),
+            f"--model={MODEL}",
+        ]
         command += [f"--slots={WORKERS}", f"--workers={WORKERS}", f"--batch={WORKERS}"]
         env = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
         for rank, host in enumerate([network.add() for _ in range(WORKERS)]):
             on_host = [*host.prefix, *command, f"--rank={rank}"]
-            offspring.start(on_host, tag="ddp", log=directory / "printed.log", env=env, cwd=directory)
-        wait_for("DDP", lambda: len(list(directory.glob("*.metered"))) == WORKERS, TIMEOUT, every=0.5)
+            offspring.start(
+                on_host, tag="ddp", log=directory / "printed.log", env=env, cwd=directory
+            )
+        wait_for(
+            "DDP", lambda: len(list(directory.glob("*.metered"))) == WORKERS, TIMEOUT, every=0.5
+        )
         metered = [json.loads(file.read_text()) for file in directory.glob("*.metered")]
     return float(statistics.median(entry["step_ms_median"] for entry in metered)) / 1e3
 
@@ -283,7 +333,8 @@ def train_ddp(args: argparse.Namespace) -> float:
 def measure_training(args: argparse.Namespace) -> dict[str, Any]:
     """Train a small transformer with each system, and return that section of the report."""
     systems = list(args.jobs)
-    systems.insert(len(systems) // 2, "ddp")  # The machine's speed drifts, so DDP runs close to all jobs.
+    # The machine's speed drifts, so DDP runs close to all jobs.
+    systems.insert(len(systems) // 2, "ddp")
     seconds: dict[str, list[float]] = {system: [] for system in systems}
     hashes: dict[str, list[str]] = {job: [] for job in args.jobs}
     for number in range(args.rounds):
@@ -295,20 +346,36 @@ def measure_training(args: argparse.Namespace) -> dict[str, Any]:
                 step_seconds, state_hash = train_reknit(system, args)
                 hashes[system].append(state_hash)
             seconds[system].append(step_seconds)
-            print(f"round {number + 1}, {system}: {1 / step_seconds:.2f} steps per second", file=sys.stderr, flush=True)
+            print(
+                f"round {number + 1}, {system}: {1 / step_seconds:.2f} steps per second",
+                file=sys.stderr,
+                flush=True,
+            )
     return summarize_training(seconds, hashes)
 
 
-def summarize_training(seconds: dict[str, list[float]], hashes: dict[str, list[str]]) -> dict[str, Any]:
+def summarize_training(
+    seconds: dict[str, list[float]], hashes: dict[str, list[str]]
+) -> dict[str, Any]:
     """Return the training section, given each system's seconds per step and each job's final hash in each round."""
     ratios = {
-        job: [round(ddp / own, 3) for ddp, own in zip(seconds["ddp"], seconds[job], strict=True)] for job in hashes
+        job: [round(ddp / own, 3) for ddp, own in zip(seconds["ddp"], seconds[job], strict=True)]
+        for job in hashes
     }
-    fp32_hashes = {state_hash for job in hashes if "bf16" not in TRAINING_FLAGS[job] for state_hash in hashes[job]}
+    fp32_hashes = {
+        state_hash
+        for job in hashes
+        if "bf16" not in TRAINING_FLAGS[job]
+        for state_hash in hashes[job]
+    }
     return {
-        "ratios_vs_ddp": {job: round(statistics.median(values), 3) for job, values in ratios.items()},
+        "ratios_vs_ddp": {
+            job: round(statistics.median(values), 3) for job, values in ratios.items()
+        },
         "ratios_by_round": ratios,
-        "steps_per_s": {system: round(1 / statistics.median(times), 2) for system, times in seconds.items()},
+        "steps_per_s": {
+            system: round(1 / statistics.median(times), 2) for system, times in seconds.items()
+        },
         "hashes": hashes,
         "same_hash": len(fp32_hashes) <= 1 and all(fp32_hashes),
     }
@@ -317,22 +384,32 @@ def summarize_training(seconds: dict[str, list[float]], hashes: dict[str, list[s
 # ------------------------------------------------------------------------------------------------------------ Recovery
 
 
-def second_step_at(done: Sequence[steplog.StepRecord], pids: Collection[int], since: float) -> float | None:
+def second_step_at(
+    done: Sequence[steplog.StepRecord], pids: Collection[int], since: float
+) -> float | None:
     """Return the time by which all of these workers had completed two steps after `since`, or None if one has not."""
-    times = [sorted(record.time for record in done if record.pid == pid and record.time > since) for pid in pids]
+    times = [
+        sorted(record.time for record in done if record.pid == pid and record.time > since)
+        for pid in pids
+    ]
     return max(own[1] for own in times) if all(len(own) >= 2 for own in times) else None
 
 
 def next_step_delay(workers: Processes, killed_at: float, survivors: Collection[int]) -> float:
     """Wait for the steps after a kill, and return by how many seconds the longest one exceeds a normal step.
 
-    Two steps count, because the all-reduce of the first one may already have been complete at the time of the kill.
+    Two steps count, because the all-reduce of the first one may already have been complete at the
+    time of the kill.
     """
     reader = workers.reader
-    until = wait_for("two steps", lambda: second_step_at(reader.look(), survivors, killed_at), TIMEOUT, every=0.2)
+    until = wait_for(
+        "two steps", lambda: second_step_at(reader.look(), survivors, killed_at), TIMEOUT, every=0.2
+    )
     normal = steplog.step_seconds(reader.done, survivors, killed_at - CALM[0], killed_at)
     if normal is None:
-        raise NotInTime(f"the workers completed fewer than two steps in the {CALM[0]:g} s before a kill")
+        raise NotInTime(
+            f"the workers completed fewer than two steps in the {CALM[0]:g} s before a kill"
+        )
     return steplog.excess_gap(reader.done, survivors, killed_at, until, normal)
 
 
@@ -346,11 +423,14 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
             directory,
             "steps_reknit.py",
             [*workers.script_args, f"--slots={RECOVERY_SIZE}"],
-            nodes=RECOVERY_SIZE,  # Workers on one node would add their gradients before they upload them.
+            # Workers on one node would add their gradients before they upload them.
+            nodes=RECOVERY_SIZE,
             flags=["--reduction", "servers", "--max-restarts", "1000000"],
         )
         job.start()
-        servers = {f"rs{number}": job.start_server(f"rs{number}") for number in range(RECOVERY_SIZE)}
+        servers = {
+            f"rs{number}": job.start_server(f"rs{number}") for number in range(RECOVERY_SIZE)
+        }
         with job.listening() as (_bus, log):
 
             def train_undisturbed() -> dict[str, set[int]]:
@@ -359,7 +439,9 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
 
                 def is_complete() -> bool:
                     done = workers.reader.look()
-                    return _uses(log, servers) and steplog.whole(done, offspring.alive(), RECOVERY_SIZE, since)
+                    return _uses(log, servers) and steplog.whole(
+                        done, offspring.alive(), RECOVERY_SIZE, since
+                    )
 
                 wait_for("all workers and servers", is_complete, TIMEOUT, every=0.2)
                 time.sleep(random.uniform(*CALM))
@@ -378,10 +460,15 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
                 victim = sorted(running)[number % len(running)]
                 pids = set[int]().union(*running.values()) - running[victim]
                 # The agent replaces the worker.
-                delays["worker"].append(next_step_delay(workers, workers.signal(victim, signal.SIGKILL), pids))
+                delays["worker"].append(
+                    next_step_delay(workers, workers.signal(victim, signal.SIGKILL), pids)
+                )
         job.stop()
     return {
-        f"{victim}_delay_s": {**median_and_max(seconds), "kills": [round(one, 4) for one in seconds]}
+        f"{victim}_delay_s": {
+            **median_and_max(seconds),
+            "kills": [round(one, 4) for one in seconds],
+        }
         for victim, seconds in delays.items()
     }
 
@@ -403,7 +490,11 @@ def measured(args: argparse.Namespace) -> dict[str, Any]:
         print(f"{name}: {json.dumps(report[name])}", file=sys.stderr, flush=True)
     if (section := report.get("allreduce")) is None:
         return report
-    return {name: section.pop(name) for name in TARGETS} | {"identical": all(section["identical"].values())} | report
+    return (
+        {name: section.pop(name) for name in TARGETS}
+        | {"identical": all(section["identical"].values())}
+        | report
+    )
 
 
 def misses(report: dict[str, Any]) -> list[str]:
@@ -416,7 +507,9 @@ def misses(report: dict[str, Any]) -> list[str]:
             if report[name] < target
         ]
         found += [
-            f"the sum of {name} is not the ordered sum" for name, same in section["identical"].items() if not same
+            f"the sum of {name} is not the ordered sum"
+            for name, same in section["identical"].items()
+            if not same
         ]
         found += [
             f"the server {server} carried no chunks for {name}"
@@ -426,30 +519,57 @@ def misses(report: dict[str, Any]) -> list[str]:
         ]
     if section := report.get("training"):
         if not section["same_hash"]:
-            found.append(f"the jobs with fp32 gradients ended with different hashes: {section['hashes']}")
+            found.append(
+                f"the jobs with fp32 gradients ended with different hashes: {section['hashes']}"
+            )
         ratio = section["ratios_vs_ddp"].get("servers")
         if ratio is not None and ratio < MIN_TRAINING_RATIO:
-            found.append(f"a step with servers is {ratio} x DDP, below the target of {MIN_TRAINING_RATIO}")
+            found.append(
+                f"a step with servers is {ratio} x DDP, below the target of {MIN_TRAINING_RATIO}"
+            )
     if section := report.get("recovery"):
         server, worker = section["server_delay_s"]["median"], section["worker_delay_s"]["median"]
         if server > worker:
-            found.append(f"a killed server delays the next step by {server} s, and a killed worker only by {worker} s")
+            found.append(
+                f"a killed server delays the next step by {server} s, and a killed worker only by "
+                f"{worker} s"
+            )
     return found
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--only", type=lambda text: text.split(","), default=list(SECTIONS), help="comma-separated sections to run"
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--mbit", type=float, default=200, help="bandwidth of each host in each direction, in Mbit/s")
-    parser.add_argument("--floats", type=int, default=4_000_000, help="gradient elements in each all-reduce")
-    parser.add_argument("--rounds", type=int, default=3, help="measurements of each compared system")
     parser.add_argument(
-        "--jobs", nargs="+", choices=TRAINING_FLAGS, default=list(TRAINING_FLAGS), help="training jobs (default: all)"
+        "--only",
+        type=lambda text: text.split(","),
+        default=list(SECTIONS),
+        help="comma-separated sections to run",
+    )
+    parser.add_argument(
+        "--mbit",
+        type=float,
+        default=200,
+        help="bandwidth of each host in each direction, in Mbit/s",
+    )
+    parser.add_argument(
+        "--floats", type=int, default=4_000_000, help="gradient elements in each all-reduce"
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="measurements of each compared system"
+    )
+    parser.add_argument(
+        "--jobs",
+        nargs="+",
+        choices=TRAINING_FLAGS,
+        default=list(TRAINING_FLAGS),
+        help="training jobs (default: all)",
     )
     parser.add_argument("--steps", type=int, default=100, help="steps of each training job")
-    parser.add_argument("--kills", type=int, default=5, help="number of killed servers, and of killed workers")
+    parser.add_argument(
+        "--kills", type=int, default=5, help="number of killed servers, and of killed workers"
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     if unknown := sorted(set(args.only) - SECTIONS.keys()):

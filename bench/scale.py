@@ -1,7 +1,8 @@
 """Measures the costs that could grow with the number of ranks or with time: `python bench/scale.py --json`.
 
-The benchmark runs reknit's own functions on synthetic descriptions of a model with 70 billion parameters, and real
-agents with trivial ranks. Its targets are bytes, counts and ratios. The topics are:
+The benchmark runs reknit's own functions on synthetic descriptions of a model with 70 billion
+parameters, and real agents with trivial ranks. Its targets are bytes, counts and ratios. The topics
+are:
 
     checkpoints   Writing and committing a checkpoint.
     restores      Reading a checkpoint or a snapshot.
@@ -9,9 +10,10 @@ agents with trivial ranks. Its targets are bytes, counts and ratios. The topics 
     restarts      The traffic of the control plane.
     event_log     The costs that depend on the age of a job.
 
-The report is a list of {"cost", "value", "target", "met", "extrapolated"}. A value is extrapolated if it was computed
-from a measurement of a smaller or shorter job. Progress goes to stderr. The exit status is 1 if a value exceeds its
-target, or if a topic fails. A failed topic appears in the report as a missed row.
+The report is a list of {"cost", "value", "target", "met", "extrapolated"}. A value is extrapolated
+if it was computed from a measurement of a smaller or shorter job. Progress goes to stderr. The exit
+status is 1 if a value exceeds its target, or if a topic fails. A failed topic appears in the report
+as a missed row.
 """
 
 from __future__ import annotations
@@ -51,8 +53,12 @@ def measure(topic: str) -> list[Cost]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=TOPICS, default=TOPICS, help="topics to measure (default: all)")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=TOPICS, default=TOPICS, help="topics to measure (default: all)"
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     costs: list[Cost] = []

@@ -1,15 +1,17 @@
 """Runs a job under random, overlapping faults, and compares the result with that of a run without failures.
 
-Three nodes, three brokers, the four services, two reduction servers and the object store each run in their own network
-namespace, with credentials. The faults occur in bursts. After each burst, all nodes must train again without help,
-except that programs that exit are restarted, and that lost and quarantined nodes are replaced. In both modes, the job
-continues on the remaining nodes, and grows again when a replacement arrives.
+Three nodes, three brokers, the four services, two reduction servers and the object store each run
+in their own network namespace, with credentials. The faults occur in bursts. After each burst, all
+nodes must train again without help, except that programs that exit are restarted, and that lost and
+quarantined nodes are replaced. In both modes, the job continues on the remaining nodes, and grows
+again when a replacement arrives.
 
-With `--control-plane rendezvous`, there are only the nodes and the object store. The first node runs the broker and the
-services, and is replaced like any other.
+With `--control-plane rendezvous`, there are only the nodes and the object store. The first node
+runs the broker and the services, and is replaced like any other.
 
-A seed always gives the same sequence of faults. Their timing depends on the machine, so reproducing a failure may take
-several runs. The exit status is 1 if any check fails, in which case the logs and the state directories are kept.
+A seed always gives the same sequence of faults. Their timing depends on the machine, so reproducing
+a failure may take several runs. The exit status is 1 if any check fails, in which case the logs and
+the state directories are kept.
 """
 
 from __future__ import annotations
@@ -53,7 +55,10 @@ CLUSTERS = {"separate": Cluster, "rendezvous": RendezvousCluster}
 async def train(
     cluster: Cluster, scenario: Scenario, resources: Resources, seconds: float
 ) -> Stalled | RunFailed | None:
-    """Start the job and run the scenario. Return the error that ended the scenario early, if any."""
+    """Start the job and run the scenario.
+
+    Return the error that ended the scenario early, if any.
+    """
     bus = await cluster.start()
     try:
         areas = ("job", "node", "world", "worker", "ring", "checkpoint", "reduction")
@@ -96,17 +101,33 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     if cluster.mode == "ring":
         sample_problems += checks.sample_problems(records.batches, steps, STEPS_PER_EPOCH, SAMPLES)
     else:
-        sample_problems += resize_checks.step_sample_problems(records.executions, expected.samples(), steps)
-        resizes = sum(before.size != after.size for before, after in itertools.pairwise(records.attempts))
+        sample_problems += resize_checks.step_sample_problems(
+            records.executions, expected.samples(), steps
+        )
+        resizes = sum(
+            before.size != after.size for before, after in itertools.pairwise(records.attempts)
+        )
 
     rss_growth, rss_problems = growth(resources.rss_mb, MAX_RSS_GROWTH_MB, "resident memory in MB")
-    fd_growth, fd_problems = growth(resources.descriptors, MAX_FD_GROWTH, "number of file descriptors")
+    fd_growth, fd_problems = growth(
+        resources.descriptors, MAX_FD_GROWTH, "number of file descriptors"
+    )
     misses = [str(error)] if error else []
-    if not error and not args.only and len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes:
+    if (
+        not error
+        and not args.only
+        and len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes
+    ):
         misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
     if not error and not args.only and resizes == 0:
         misses.append("the world size never changed")
-    misses += [*weight_problems, *sample_problems, *rss_problems, *fd_problems, *cluster.observer.crashes]
+    misses += [
+        *weight_problems,
+        *sample_problems,
+        *rss_problems,
+        *fd_problems,
+        *cluster.observer.crashes,
+    ]
     misses += [f"left behind: {leftover}" for leftover in remaining]
     return {
         "faults": len(scenario.delivered),
@@ -114,7 +135,9 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
         "samples_once": not sample_problems,
         "resizes": resizes,
         "stalls": int(isinstance(error, Stalled)),
-        "goodput": round(steps / seconds / scenario.failure_free_rate, 3) if scenario.failure_free_rate else None,
+        "goodput": round(steps / seconds / scenario.failure_free_rate, 3)
+        if scenario.failure_free_rate
+        else None,
         "rss_growth_mb": rss_growth,
         "fd_growth": fd_growth,
         "leftovers": len(remaining),
@@ -130,7 +153,9 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     }
 
 
-def growth(series: dict[str, list[float]], limit: float, what: str) -> tuple[float | None, list[str]]:
+def growth(
+    series: dict[str, list[float]], limit: float, what: str
+) -> tuple[float | None, list[str]]:
     """Return the largest growth of any series, and a description of the problem if it is too large or unknown."""
     largest = checks.largest_growth(series)
     if largest is None:
@@ -140,12 +165,16 @@ def growth(series: dict[str, list[float]], limit: float, what: str) -> tuple[flo
 
 
 async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
-    """Run the soak test in a directory. All processes are killed and all disks are unmounted, however it ends."""
+    """Run the soak test in a directory.
+
+    All processes are killed and all disks are unmounted, however it ends.
+    """
     (directory / "logs").mkdir()
     timeline = Timeline(directory / "timeline.log")
     timeline.log(f"seed {args.seed}, {args.mode} mode; the logs are in {directory}")
     with ProcessTracker() as tracker, contextlib.ExitStack() as cleanup:
-        # A signal only cancels the task, so a second signal cannot interrupt the synchronous cleanup.
+        # A signal only cancels the task, so a second signal cannot interrupt the synchronous
+        # cleanup.
         task = asyncio.current_task()
         assert task is not None
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -157,18 +186,32 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mode", choices=("ring", "restart"), default="ring", help="recovery mode (default: ring)")
-    parser.add_argument(
-        "--control-plane", choices=CLUSTERS, default="separate", help="where the broker runs (default: separate)"
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=10.0, help="duration of the faults (default: 10)")
-    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**6), help="seed (default: a random seed)")
+    parser.add_argument(
+        "--mode", choices=("ring", "restart"), default="ring", help="recovery mode (default: ring)"
+    )
+    parser.add_argument(
+        "--control-plane",
+        choices=CLUSTERS,
+        default="separate",
+        help="where the broker runs (default: separate)",
+    )
+    parser.add_argument(
+        "--minutes", type=float, default=10.0, help="duration of the faults (default: 10)"
+    )
+    parser.add_argument(
+        "--seed", type=int, default=secrets.randbelow(10**6), help="seed (default: a random seed)"
+    )
     parser.add_argument(
         "--only",
         default="",
         metavar="FAULT,...",
-        help="inject only these faults; each is an action (kill), a target (broker) or both (kill:broker)",
+        help=(
+            "inject only these faults; each is an action (kill), a target (broker) or both "
+            "(kill:broker)"
+        ),
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
@@ -182,7 +225,10 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def disable_dns() -> None:
-    """Make name lookups fail immediately. Without a reachable name server, each of torch's lookups takes 10 s."""
+    """Make name lookups fail immediately.
+
+    Without a reachable name server, each of torch's lookups takes 10 s.
+    """
     if Path("/etc/resolv.conf").exists():
         run("mount", "--bind", os.devnull, "/etc/resolv.conf")
 
@@ -198,13 +244,19 @@ def main() -> int:
     for name in [name for name in os.environ if name.startswith("REKNIT_")]:
         del os.environ[name]  # The user's settings must not reach the job.
     directory = Path(tempfile.mkdtemp(prefix="soak-"))
-    replay = f"python bench/soak.py --mode {args.mode} --minutes {args.minutes:g} --seed {args.seed}"
+    replay = (
+        f"python bench/soak.py --mode {args.mode} --minutes {args.minutes:g} --seed {args.seed}"
+    )
     replay += f" --control-plane {args.control_plane}"
     replay += f" --only {args.only}" if args.only else ""
     keep = True
     try:
         report = asyncio.run(soak(args, directory))
-        print(json.dumps(report, indent=2) if args.json else "\n".join(f"{key}: {report[key]}" for key in report))
+        print(
+            json.dumps(report, indent=2)
+            if args.json
+            else "\n".join(f"{key}: {report[key]}" for key in report)
+        )
         for miss in report["misses"]:
             print(f"missed: {miss}", file=sys.stderr)
         keep = bool(report["misses"])

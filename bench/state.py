@@ -4,9 +4,10 @@
     python bench/state.py --only resume --scripts ema fsdp
     python bench/state.py --only throughput --scripts mlp
 
-`resume` kills ranks of a job with three ranks and a snapshot after every step. `throughput` uses two ranks and the
-default settings; see harness/state_runs.py. `overhead` is the share of the time that the ranks spend between two steps
-at the default interval, which includes snapshots, digests and coordination. Exit status 1 means a missed target.
+`resume` kills ranks of a job with three ranks and a snapshot after every step. `throughput` uses
+two ranks and the default settings; see harness/state_runs.py. `overhead` is the share of the time
+that the ranks spend between two steps at the default interval, which includes snapshots, digests
+and coordination. Exit status 1 means a missed target.
 """
 
 from __future__ import annotations
@@ -29,7 +30,13 @@ from harness.offspring import ProcessTracker
 from harness.state_runs import ENDLESS, REKNIT, TORCHRUN, Run, blocked_share, measure_throughput
 
 RANKS = 3
-SIZES = {"ema": (400, 10), "gan": (400, 10), "contrastive": (400, 10), "fsdp": (400, 10), "distilgpt2": (10, 3)}
+SIZES = {
+    "ema": (400, 10),
+    "gan": (400, 10),
+    "contrastive": (400, 10),
+    "fsdp": (400, 10),
+    "distilgpt2": (10, 3),
+}
 """Steps and kills of each script that is resumed."""
 THROUGHPUT_SCRIPTS = ("mlp", "distilgpt2")
 """The overhead of these scripts is measured together with their throughput."""
@@ -40,7 +47,9 @@ MIN_SNAPSHOTS, MIN_SECONDS = 5, 8.0  # Of a separate overhead measurement.
 
 
 def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tuple[int, float]]:
-    """Kill random ranks at random moments. The last but one kill is in a snapshot, and the last in the restart.
+    """Kill random ranks at random moments.
+
+    The last but one kill is in a snapshot, and the last in the restart.
 
     Returns the attempt and the time of each kill that was sent from here.
     """
@@ -49,7 +58,9 @@ def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tup
     for attempt, step in enumerate(moments):
         rank = rng.randrange(RANKS)
 
-        def recent(rank: int = rank, attempt: int = attempt, step: int = step) -> list[dict[str, Any]]:
+        def recent(
+            rank: int = rank, attempt: int = attempt, step: int = step
+        ) -> list[dict[str, Any]]:
             ours = [record for record in run.steps(rank) if record["attempt"] == attempt]
             return ours[-2:] if len(ours) >= 2 and ours[-1]["step"] >= step else []
 
@@ -75,7 +86,9 @@ def measure_recovery(run: Run, sent: list[tuple[int, float]]) -> dict[str, Any]:
     seconds = [min(record["time"] for record in attempts[attempt + 1]) - at for attempt, at in sent]
     return {
         "kills": max(attempts),
-        "steps_repeated_max": max(max(before) - min(after) + 1 for before, after in itertools.pairwise(spans)),
+        "steps_repeated_max": max(
+            max(before) - min(after) + 1 for before, after in itertools.pairwise(spans)
+        ),
         "recover_s": round(statistics.median(seconds), 2),
     }
 
@@ -98,8 +111,18 @@ def measure_overhead(script: str) -> dict[str, Any]:
 def measure_resume(script: str, rng: random.Random) -> dict[str, Any]:
     steps, kills = SIZES[script]
     with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
-        expected = Run(offspring, Path(path, "reference"), TORCHRUN, RANKS, script, "reference", steps).results()
-        run = Run(offspring, Path(path, "kills"), [*REKNIT, "--max-restarts=100"], RANKS, script, "kills", steps)
+        expected = Run(
+            offspring, Path(path, "reference"), TORCHRUN, RANKS, script, "reference", steps
+        ).results()
+        run = Run(
+            offspring,
+            Path(path, "kills"),
+            [*REKNIT, "--max-restarts=100"],
+            RANKS,
+            script,
+            "kills",
+            steps,
+        )
         sent = kill_ranks(run, steps, kills, rng)
         return {"identical": run.results() == expected, **measure_recovery(run, sent)}
 
@@ -128,10 +151,14 @@ def missed_targets(row: dict[str, Any]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     scripts = list(dict.fromkeys([*THROUGHPUT_SCRIPTS, *SIZES]))
     parser.add_argument("--scripts", nargs="+", choices=scripts, default=scripts)
-    parser.add_argument("--only", choices=("resume", "throughput"), help="run only one of the two parts")
+    parser.add_argument(
+        "--only", choices=("resume", "throughput"), help="run only one of the two parts"
+    )
     parser.add_argument("--seed", type=int, help="seed for the choice of ranks and moments")
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     args = parser.parse_args()

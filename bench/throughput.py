@@ -1,16 +1,18 @@
 """Compares throughput with PyTorch DDP over gloo: `python bench/throughput.py --model all --workers 2,4 --json`.
 
-There are three models: an MLP with 1.0 M parameters, a compute-heavy CNN with 0.55 M, and a transformer with 25 M. Both
-systems use the same dataset, micro-batches and global batch, and one thread per worker. DDP runs as a static process
-group and uses `no_sync` for gradient accumulation. reknit's agent tunes glibc's allocator, which also helps DDP,
-so DDP gets the same settings. With `--tcp`, reknit's workers use no shared memory, as if they were on different hosts.
+There are three models: an MLP with 1.0 M parameters, a compute-heavy CNN with 0.55 M, and a
+transformer with 25 M. Both systems use the same dataset, micro-batches and global batch, and one
+thread per worker. DDP runs as a static process group and uses `no_sync` for gradient accumulation.
+reknit's agent tunes glibc's allocator, which also helps DDP, so DDP gets the same settings. With
+`--tcp`, reknit's workers use no shared memory, as if they were on different hosts.
 
-The systems alternate, each time in new processes and excluding warmup. Each run waits for an idle machine and records
-the CPU use of other processes. A ratio is the median over the undisturbed rounds, or over all rounds if fewer than two
-were undisturbed.
+The systems alternate, each time in new processes and excluding warmup. Each run waits for an idle
+machine and records the CPU use of other processes. A ratio is the median over the undisturbed
+rounds, or over all rounds if fewer than two were undisturbed.
 
-The warmup excludes the preparation of reknit's standby processes, and most redundant computations of the first steps.
-The transformer's steps are so long that its measurement includes some of them, such as those of steps 32 and 64.
+The warmup excludes the preparation of reknit's standby processes, and most redundant computations
+of the first steps. The transformer's steps are so long that its measurement includes some of them,
+such as those of steps 32 and 64.
 
     ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one micro-batch per
                     worker. This is the lowest ratio over all measured models.
@@ -78,7 +80,9 @@ class Setting:
         ]
 
 
-def turn(system: str, setting: Setting, prepare: Callable[[Path], list[str]] = lambda _home: []) -> Metered:
+def turn(
+    system: str, setting: Setting, prepare: Callable[[Path], list[str]] = lambda _home: []
+) -> Metered:
     """Train with one system until all workers have reported, and return the mean of their measurements.
 
     `prepare` receives reknit's state directory and returns additional flags for `reknit run`.
@@ -96,9 +100,17 @@ def turn(system: str, setting: Setting, prepare: Callable[[Path], list[str]] = l
         args = [str(directory), *setting.args]
         if system == "reknit":
             flags = prepare(directory) + (["--no-shared-memory"] if setting.tcp else [])
-            Job(offspring, directory, "speed_reknit.py", args, workers=setting.workers, flags=flags).start()
+            Job(
+                offspring, directory, "speed_reknit.py", args, workers=setting.workers, flags=flags
+            ).start()
         else:
-            command = [sys.executable, str(SCRIPTS / "speed_ddp.py"), *args, "--workers", str(setting.workers)]
+            command = [
+                sys.executable,
+                str(SCRIPTS / "speed_ddp.py"),
+                *args,
+                "--workers",
+                str(setting.workers),
+            ]
             env = {"OMP_NUM_THREADS": "1"} | ALLOCATOR
             offspring.start(command, tag="ddp", log=log, env=env, cwd=directory)
 
@@ -109,32 +121,49 @@ def turn(system: str, setting: Setting, prepare: Callable[[Path], list[str]] = l
         try:
             wait_for("the warm-up", lambda: result_files("began"), START + setting.warm, every=0.1)
             before = machine.Busy.now(offspring)
-            files = wait_for("the measurement", lambda: result_files("metered"), START + setting.seconds, every=0.1)
+            files = wait_for(
+                "the measurement",
+                lambda: result_files("metered"),
+                START + setting.seconds,
+                every=0.1,
+            )
             others = machine.Busy.now(offspring).others_since(before)
         except NotInTime:
             print(log.read_text(errors="replace")[-2000:], file=sys.stderr)
             raise
         metered = [json.loads(file.read_text()) for file in files]
-    return {name: statistics.mean(entry[name] for entry in metered) for name in metered[0]} | {"others": others}
+    return {name: statistics.mean(entry[name] for entry in metered) for name in metered[0]} | {
+        "others": others
+    }
 
 
 def rounds(setting: Setting, count: int) -> Iterator[dict[str, Metered]]:
     """Yield rounds in which each system is measured once, in alternating order."""
     for number in range(count):
-        yield {system: turn(system, setting) for system in (SYSTEMS if number % 2 == 0 else SYSTEMS[::-1])}
+        yield {
+            system: turn(system, setting)
+            for system in (SYSTEMS if number % 2 == 0 else SYSTEMS[::-1])
+        }
 
 
 def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
     """Return the throughput ratios and each system's measurements, as medians over the undisturbed rounds."""
-    quiet = [entry for entry in measured if max(turn["others"] for turn in entry.values()) < machine.QUIET]
+    quiet = [
+        entry
+        for entry in measured
+        if max(turn["others"] for turn in entry.values()) < machine.QUIET
+    ]
     counted = quiet if len(quiet) >= 2 else measured
 
     def ratio(name: str) -> float:
-        return round(statistics.median(entry["reknit"][name] / entry["ddp"][name] for entry in counted), 3)
+        return round(
+            statistics.median(entry["reknit"][name] / entry["ddp"][name] for entry in counted), 3
+        )
 
     medians = {
         system: {
-            name: round(statistics.median(entry[system][name] for entry in counted), 2) for name in counted[0][system]
+            name: round(statistics.median(entry[system][name] for entry in counted), 2)
+            for name in counted[0][system]
         }
         for system in SYSTEMS
     }
@@ -145,14 +174,24 @@ def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
         **medians,
         "quiet_rounds": len(quiet),
         "rounds": [
-            {system: [round(turn["samples_per_s"], 1), round(turn["others"], 2)] for system, turn in entry.items()}
+            {
+                system: [round(turn["samples_per_s"], 1), round(turn["others"], 2)]
+                for system, turn in entry.items()
+            }
             for entry in measured
         ],
     }
 
 
 def measured_model(
-    workers: list[int], model: str, *, count: int, warm: float, seconds: float, twice: bool, tcp: bool
+    workers: list[int],
+    model: str,
+    *,
+    count: int,
+    warm: float,
+    seconds: float,
+    twice: bool,
+    tcp: bool,
 ) -> dict[str, Any]:
     """Measure one model at each worker count, and return its part of the JSON report."""
     found: dict[str, Any] = {"seconds_a_turn": seconds, "warmup_seconds": warm}
@@ -162,8 +201,14 @@ def measured_model(
         for number in workers:
             setting = Setting(model, number, factor * number, warm, seconds, tcp)
             found[name][str(number)] = compared = compare(list(rounds(setting, count)))
-            print(f"{model}, {number} workers, {setting.slots} slots: {compared}", file=sys.stderr, flush=True)
-    found["ratio_vs_ddp"] = {number: entry["ratio"] for number, entry in found["slots_are_workers"].items()}
+            print(
+                f"{model}, {number} workers, {setting.slots} slots: {compared}",
+                file=sys.stderr,
+                flush=True,
+            )
+    found["ratio_vs_ddp"] = {
+        number: entry["ratio"] for number, entry in found["slots_are_workers"].items()
+    }
     return found
 
 
@@ -181,17 +226,30 @@ def measured(
     here = machine.describe()
     found = {
         model: measured_model(
-            workers, model, count=count, warm=warm, seconds=seconds or SECONDS[model], twice=twice, tcp=tcp
+            workers,
+            model,
+            count=count,
+            warm=warm,
+            seconds=seconds or SECONDS[model],
+            twice=twice,
+            tcp=tcp,
         )
         for model in models
     }
-    return {"ratio_vs_ddp": lowest(found), "models": found, "machine": here, "load_1m_at_end": machine.load()}
+    return {
+        "ratio_vs_ddp": lowest(found),
+        "models": found,
+        "machine": here,
+        "load_1m_at_end": machine.load(),
+    }
 
 
 def lowest(models: dict[str, Any]) -> dict[str, float]:
     """Return the lowest ratio over the models for each number of workers."""
     ratios = [entry["ratio_vs_ddp"] for entry in models.values()]
-    return {number: min(ratio[number] for ratio in ratios) for number in ratios[0]} if ratios else {}
+    return (
+        {number: min(ratio[number] for ratio in ratios) for number in ratios[0]} if ratios else {}
+    )
 
 
 def misses(found: dict[str, Any]) -> list[str]:
@@ -209,17 +267,26 @@ def misses(found: dict[str, Any]) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=f"The exit status is 1 if a ratio with one micro-batch per worker is below its target: {MIN_RATIO}.",
+        epilog=(
+            "The exit status is 1 if a ratio with one micro-batch per worker is below its "
+            f"target: {MIN_RATIO}."
+        ),
     )
     parser.add_argument("--workers", default="2,4", help="comma-separated worker counts")
     parser.add_argument("--model", choices=("all", *SECONDS), default="all")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--warm", type=float, default=WARM, help="seconds of warmup in each run")
-    parser.add_argument("--seconds", type=float, help="seconds measured in each run (default: depends on the model)")
-    parser.add_argument("--tcp", action="store_true", help="do not let reknit use shared memory")
-    parser.add_argument("--once", action="store_true", help="measure only with one micro-batch per worker")
     parser.add_argument(
-        "--quick", action="store_true", help="measure only the MLP, with two workers and one micro-batch per worker"
+        "--seconds", type=float, help="seconds measured in each run (default: depends on the model)"
+    )
+    parser.add_argument("--tcp", action="store_true", help="do not let reknit use shared memory")
+    parser.add_argument(
+        "--once", action="store_true", help="measure only with one micro-batch per worker"
+    )
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="measure only the MLP, with two workers and one micro-batch per worker",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
@@ -229,7 +296,13 @@ def main() -> int:
         models, numbers = ["mlp"], [2]
     twice = not (args.once or args.quick)
     found = measured(
-        numbers, models, count=args.rounds, warm=args.warm, seconds=args.seconds, twice=twice, tcp=args.tcp
+        numbers,
+        models,
+        count=args.rounds,
+        warm=args.warm,
+        seconds=args.seconds,
+        twice=twice,
+        tcp=args.tcp,
     )
     print(json.dumps(found, indent=2) if args.json else found["ratio_vs_ddp"])
     for miss in misses(found):

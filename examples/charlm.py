@@ -56,10 +56,14 @@ class Writer(nn.Module):
         super().__init__()
         self.token = nn.Embedding(alphabet, width)
         self.place = nn.Parameter(torch.zeros(block, width))
-        layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.1, batch_first=True, norm_first=True)
+        layer = nn.TransformerEncoderLayer(
+            width, 4, 4 * width, dropout=0.1, batch_first=True, norm_first=True
+        )
         self.blocks = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
         self.head = nn.Linear(width, alphabet)
-        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(block), persistent=False)
+        self.register_buffer(
+            "mask", nn.Transformer.generate_square_subsequent_mask(block), persistent=False
+        )
 
     def forward(self, codes: torch.Tensor) -> torch.Tensor:
         """Map codes (B, T) to logits (B, T, alphabet)."""

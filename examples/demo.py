@@ -51,7 +51,9 @@ class Kill:
     at: float
 
 
-def train(stage: Stage, epochs: int, victim: int | None, show: Callable[[str], None]) -> tuple[Kill | None, dict]:
+def train(
+    stage: Stage, epochs: int, victim: int | None, show: Callable[[str], None]
+) -> tuple[Kill | None, dict]:
     """Run a training job, and kill the worker at index `victim`, if given. Returns the kill and the script's result."""
     job, workers = (BASELINE, 1) if victim is None else (stage.job, WORKERS)
     run = stage.start(
@@ -64,7 +66,9 @@ def train(stage: Stage, epochs: int, victim: int | None, show: Callable[[str], N
         code = run.wait(JOB_TIMEOUT)
     except subprocess.TimeoutExpired:
         last = "\n".join(err.settle()[-20:])
-        raise Failed(f"job {job} timed out after {JOB_TIMEOUT} s; is the machine busy? Last output:\n{last}") from None
+        raise Failed(
+            f"job {job} timed out after {JOB_TIMEOUT} s; is the machine busy? Last output:\n{last}"
+        ) from None
     if code:
         raise Failed(f"`reknit run` exited with {code}:\n" + "\n".join(err.settle()[-20:]))
     for line in out.settle():
@@ -109,16 +113,24 @@ class Log:
     """The job's events in order, with their times in seconds relative to the kill."""
 
     def __init__(self, rows: list[dict[str, Any]], kill: Kill) -> None:
-        self.rows = [(row["time"] - kill.at, row["source"], row["trace"], row["event"]) for row in rows]
+        self.rows = [
+            (row["time"] - kill.at, row["source"], row["trace"], row["event"]) for row in rows
+        ]
 
     def after(self, *kinds: str, **fields: Any) -> Iterator[tuple[float, str, str, dict[str, Any]]]:
         """Yield the events after the kill that have one of the given kinds and the given field values."""
         for row in self.rows:
             event = row[3]
-            if row[0] > 0 and event["kind"] in kinds and all(event.get(k) == v for k, v in fields.items()):
+            if (
+                row[0] > 0
+                and event["kind"] in kinds
+                and all(event.get(k) == v for k, v in fields.items())
+            ):
                 yield row
 
-    def first(self, description: str, rows: Iterator[tuple[float, str, str, dict[str, Any]]]) -> Any:
+    def first(
+        self, description: str, rows: Iterator[tuple[float, str, str, dict[str, Any]]]
+    ) -> Any:
         """Return the first of `rows`. If there is none, raise an error that describes the missing event."""
         for row in rows:
             return row
@@ -129,7 +141,8 @@ def is_replaced(log: Log, kill: Kill) -> bool:
     """Return whether the replacement worker has contributed to a committed step."""
     caught = next(log.after("worker.caught_up", worker=kill.worker), None)
     return caught is not None and any(
-        row[0] >= caught[0] and has_slots(row[3], kill.worker) for row in log.after("shards.committed")
+        row[0] >= caught[0] and has_slots(row[3], kill.worker)
+        for row in log.after("shards.committed")
     )
 
 
@@ -148,19 +161,35 @@ def build_report(log: Log, kill: Kill, spans: list[dict[str, Any]]) -> dict[str,
     linked = list(log.after("ring.linked", generation=generation))
     if not linked:
         raise Failed("the ring was not rebuilt")
-    recovered = first("that a step was committed after the kill", log.after("ring.recovered", generation=generation))
-    started = first("that a replacement was started", log.after("worker.started", worker=kill.worker))
-    joined = first(
-        "that the replacement joined", (r for r in log.after("world.changed") if kill.worker in r[3]["added"])
+    recovered = first(
+        "that a step was committed after the kill",
+        log.after("ring.recovered", generation=generation),
     )
-    caught = first("that the replacement caught up", log.after("worker.caught_up", worker=kill.worker))
+    started = first(
+        "that a replacement was started", log.after("worker.started", worker=kill.worker)
+    )
+    joined = first(
+        "that the replacement joined",
+        (r for r in log.after("world.changed") if kill.worker in r[3]["added"]),
+    )
+    caught = first(
+        "that the replacement caught up", log.after("worker.caught_up", worker=kill.worker)
+    )
     active = first(
         "that the replacement was assigned micro-batches",
-        (r for r in log.after("shards.planned") if r[0] >= caught[0] and has_slots(r[3], kill.worker)),
+        (
+            r
+            for r in log.after("shards.planned")
+            if r[0] >= caught[0] and has_slots(r[3], kill.worker)
+        ),
     )
     computed = first(
         "that the replacement's micro-batches were committed",
-        (r for r in log.after("shards.committed") if r[0] >= active[0] and has_slots(r[3], kill.worker)),
+        (
+            r
+            for r in log.after("shards.committed")
+            if r[0] >= active[0] and has_slots(r[3], kill.worker)
+        ),
     )
     trace = [span for span in spans if span["trace"] == changed[2][3:35]]
     return {
@@ -204,7 +233,9 @@ def build_report(log: Log, kill: Kill, spans: list[dict[str, Any]]) -> dict[str,
 def mean_step_seconds(rows: list[dict[str, Any]]) -> float:
     """Return the mean duration of a step. The event log omits the first step after each membership change."""
     commits = [row["event"] for row in rows if row["event"]["kind"] == "shards.committed"]
-    return sum(commit["seconds"] for commit in commits) / sum(sum(commit["times"].values()) for commit in commits)
+    return sum(commit["seconds"] for commit in commits) / sum(
+        sum(commit["times"].values()) for commit in commits
+    )
 
 
 def ended(trace: list[dict[str, Any]], name: str, kill: Kill) -> float:
@@ -231,21 +262,30 @@ def how(event: dict[str, Any]) -> str:
 def checks(report: dict[str, Any], rows: list[dict[str, Any]], slots: int) -> dict[str, bool]:
     """Evaluate the guarantees that the demo checks, and return whether each one holds."""
     kill = report["killed"]
-    first = next(r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"])
-    last = [r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"]][-1]
+    first = next(
+        r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"]
+    )
+    last = [
+        r["event"] for r in rows if r["event"]["kind"] == "world.changed" and r["event"]["members"]
+    ][-1]
     pids = {m["worker"]: m["pid"] for m in first["members"] if m["worker"] != kill["worker"]}
     return {
         "the surviving workers were not restarted": all(
             pids.get(m["worker"], m["pid"]) == m["pid"] for m in last["members"]
         )
         and len(last["members"]) == WORKERS,
-        "only the killed worker's micro-batches were recomputed": report["committed"]["slots_computed_again"]
+        "only the killed worker's micro-batches were recomputed": report["committed"][
+            "slots_computed_again"
+        ]
         <= slots // WORKERS,
         "the weights are bitwise identical to a failure-free run with one worker": report["weights"]
         == report["calm_weights"],
         "every sample was used exactly once per epoch": report["ledger"],
         "test accuracy is above 97%": report["accuracy"] > 0.97,
-        "the membership change is a single trace across several processes": report["trace"]["processes"] >= 4,
+        "the membership change is a single trace across several processes": report["trace"][
+            "processes"
+        ]
+        >= 4,
     }
 
 
@@ -256,7 +296,12 @@ def ms(seconds: float) -> str:
 
 def print_report(report: dict[str, Any]) -> None:
     """Print the recovery timeline, the results and the checks."""
-    killed, world, ring, again = report["killed"], report["world"], report["ring"], report["committed"]
+    killed, world, ring, again = (
+        report["killed"],
+        report["world"],
+        report["ring"],
+        report["committed"],
+    )
     new, noticed = report["replacement"], report["noticed"]
     count, decision = again["slots_computed_again"], ring["decision"]
     lines = [
@@ -277,7 +322,10 @@ def print_report(report: dict[str, Any]) -> None:
         (new["started_after"], f"the agent forks a replacement (pid {new['pid']})"),
         (new["joined_after"], "the replacement has synced in the background and joins the ring"),
         (new["caught_up_after"], f"the replacement is up to date at step {new['caught_up_step']}"),
-        (new["active_after"], f"the replacement is assigned micro-batches from step {new['active_step']}"),
+        (
+            new["active_after"],
+            f"the replacement is assigned micro-batches from step {new['active_step']}",
+        ),
     ]
     print("\nTimeline after the kill:\n")
     for after, text in sorted(lines, key=lambda line: line[0]):
@@ -289,7 +337,9 @@ def print_report(report: dict[str, Any]) -> None:
         "accuracy on the test set": f"{report['accuracy']:.2%}",
         "weights, this run": f"{report['weights'][:32]}…",
         "weights, failure-free run": f"{report['calm_weights'][:32]}…  {equal}",
-        "ledger": "every sample used exactly once per epoch" if report["ledger"] else "NOT verified",
+        "ledger": "every sample used exactly once per epoch"
+        if report["ledger"]
+        else "NOT verified",
         "trace of the recovery": f"{trace['id'][:8]}…, {trace['spans']} spans of {trace['processes']} processes",
     }
     print()
@@ -336,11 +386,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--epochs", type=int, default=30)
     parser.add_argument(
-        "--kill", type=int, default=1, choices=range(WORKERS), help="position in the ring of the worker to kill"
+        "--kill",
+        type=int,
+        default=1,
+        choices=range(WORKERS),
+        help="position in the ring of the worker to kill",
     )
     parser.add_argument("--json", action="store_true", help="print the report as JSON on stdout")
     parser.add_argument(
-        "--keep", type=Path, help="state directory in which to keep the jobs' records (default: a temporary one)"
+        "--keep",
+        type=Path,
+        help="state directory in which to keep the jobs' records (default: a temporary one)",
     )
     own = Path(os.environ.get("REKNIT_HOME") or "~/.local/state/reknit").expanduser()
     parser.add_argument(
@@ -356,14 +412,19 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         if args.secure:
-            subprocess.run([*REKNIT, "secure", "init"], env=stage.env, check=True, capture_output=True)
+            subprocess.run(
+                [*REKNIT, "secure", "init"], env=stage.env, check=True, capture_output=True
+            )
             show("Running in a secured cluster with temporary credentials.")
         report = run_demo(stage, args.epochs, args.kill, show)
     except Failed as error:
         print(f"demo failed: {error}", file=sys.stderr)
         return 1
     finally:
-        for number in (signal.SIGTERM, signal.SIGINT):  # Ignore make's second signal, so that the cleanup completes.
+        for number in (
+            signal.SIGTERM,
+            signal.SIGINT,
+        ):  # Ignore make's second signal, so that the cleanup completes.
             signal.signal(number, signal.SIG_IGN)
         stage.end()
         if not args.keep:
@@ -373,7 +434,9 @@ def main() -> int:
     else:
         print_report(report)
         if args.keep:
-            print(f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit report --job {stage.job}")
+            print(
+                f"\n  The records are in {home}. To inspect them: REKNIT_HOME={home} reknit report --job {stage.job}"
+            )
     return 0 if all(report["checks"].values()) else 1
 
 

@@ -52,7 +52,9 @@ class Stage:
         try:
             return json.loads(out)
         except ValueError:
-            raise Failed(f"`reknit {' '.join(args)}` exited with {process.returncode}:\n{err.strip()}") from None
+            raise Failed(
+                f"`reknit {' '.join(args)}` exited with {process.returncode}:\n{err.strip()}"
+            ) from None
 
     def spans(self) -> list[dict[str, Any]]:
         """Return the trace spans that the job's processes have written."""

@@ -81,7 +81,9 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
     state = reknit.State(model=model, optimizer=optimizer, scheduler=scheduler)
     with reknit.join(state) as ring:
-        for step in ring.steps(train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0):
+        for step in ring.steps(
+            train, micro_batch=args.micro_batch, slots=args.slots, epochs=args.epochs, seed=0
+        ):
             for images, labels in step:
                 step.backward(F.cross_entropy(model(images), labels))
             optimizer.step()

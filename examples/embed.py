@@ -29,7 +29,9 @@ with torch.no_grad():
     for shard in work:
         shard.result = torch.stack([embed(file) for file in shard])
 
-for (path,) in reknit.lease("write", ["vectors.pt"]):  # One worker writes; another takes over if it dies.
+for (path,) in reknit.lease(
+    "write", ["vectors.pt"]
+):  # One worker writes; another takes over if it dies.
     vectors = torch.cat(work.results())
     names = [file.name for file in files]
     torch.save({"files": names, "vectors": vectors}, path)

@@ -17,7 +17,9 @@ x = torch.randn(1920, 16)
 data = TensorDataset(x, x.sum(1, keepdim=True))
 sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, sampler=sampler)
-model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1)))
+model = DistributedDataParallel(
+    nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1))
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 
 checkpoint, first_epoch = Path("level1.pt"), 0
@@ -36,8 +38,13 @@ for epoch in range(first_epoch, 10):
         optimizer.zero_grad()
     if dist.get_rank() == 0:
         print(f"epoch {epoch}: loss {loss.item():.4f}")
-        draft = checkpoint.with_suffix(".tmp")  # A kill during torch.save() must not damage the checkpoint.
-        torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}, draft)
+        draft = checkpoint.with_suffix(
+            ".tmp"
+        )  # A kill during torch.save() must not damage the checkpoint.
+        torch.save(
+            {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch},
+            draft,
+        )
         draft.replace(checkpoint)
 
 dist.destroy_process_group()

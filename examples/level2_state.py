@@ -19,7 +19,9 @@ x = torch.randn(1920, 16)
 data = TensorDataset(x, x.sum(1, keepdim=True))
 sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, sampler=sampler)
-model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1)))
+model = DistributedDataParallel(
+    nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1))
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 
 state = reknit.State(model=model, optimizer=optimizer)

@@ -10,7 +10,10 @@ import hashlib
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
+    PostLocalSGDState,
+    post_localSGD_hook,
+)
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.parallel import DistributedDataParallel
@@ -47,7 +50,10 @@ model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.L
 optimizer = torch.optim.SGD(model.parameters(), lr=5e-3, momentum=0.9)
 
 hook_state = PostLocalSGDState(
-    process_group=None, subgroup=None, start_localSGD_iter=WARMUP_STEPS, post_local_gradient_allreduce=False
+    process_group=None,
+    subgroup=None,
+    start_localSGD_iter=WARMUP_STEPS,
+    post_local_gradient_allreduce=False,
 )
 model.register_comm_hook(hook_state, post_localSGD_hook)
 averager = PeriodicModelAverager(period=AVERAGING_PERIOD, warmup_steps=WARMUP_STEPS)
@@ -61,12 +67,16 @@ for epoch in state.loop(range(3)):
         loss = nn.functional.mse_loss(model(inputs), targets)
         loss.backward()
         optimizer.step()
-        averager.average_parameters(model.parameters())  # It skips parameters without gradients, so it comes first.
+        averager.average_parameters(
+            model.parameters()
+        )  # It skips parameters without gradients, so it comes first.
         optimizer.zero_grad()
     if dist.get_rank() == 0:
         print(f"epoch {epoch}: loss {loss.item():.4f}")
 
-average_parameters(model.parameters(), dist.group.WORLD)  # Include the steps since the latest periodic average.
+average_parameters(
+    model.parameters(), dist.group.WORLD
+)  # Include the steps since the latest periodic average.
 if dist.get_rank() == 0:
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     print(f"weights: {hashlib.sha256(weights.numpy()).hexdigest()[:32]}")

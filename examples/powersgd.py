@@ -46,7 +46,9 @@ model = DistributedDataParallel(
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-powersgd = SavedPowerSGDState(process_group=None, matrix_approximation_rank=2, start_powerSGD_iter=10)
+powersgd = SavedPowerSGDState(
+    process_group=None, matrix_approximation_rank=2, start_powerSGD_iter=10
+)
 model.register_comm_hook(powersgd, powerSGD_hook)
 
 state = reknit.State(model=model, optimizer=optimizer, powersgd=powersgd, snapshot_every=10)

@@ -1,1 +1,4 @@
-"""The four control plane services. Each runs as a separate process and does not import the others."""
+"""The four control plane services.
+
+Each runs as a separate process and does not import the others.
+"""

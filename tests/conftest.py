@@ -15,14 +15,15 @@ from support import sweeper
 from support.buses import Broker
 from support.launchers import Sandbox
 
-# Results should depend neither on the load of the machine nor on random draws. To search for new counterexamples, pass
+# Results should depend neither on the load of the machine nor on random draws. To search for new
+# counterexamples, pass
 # --hypothesis-profile=default.
 settings.register_profile("reproducible", deadline=None, derandomize=True)
 settings.load_profile("reproducible")
 
-# A forked data loader must not collect the garbage of earlier tests. Destructors that join threads, such as that of a
-# process group, hang or crash in the child. Other handlers run there before `gc.freeze`, so a threshold of 0 suspends
-# the collector during the fork.
+# A forked data loader must not collect the garbage of earlier tests. Destructors that join threads,
+# such as that of a process group, hang or crash in the child. Other handlers run there before
+# `gc.freeze`, so a threshold of 0 suspends the collector during the fork.
 _resume_collector = partial(gc.set_threshold, *gc.get_threshold())
 os.register_at_fork(before=partial(gc.set_threshold, 0), after_in_child=gc.freeze)
 os.register_at_fork(after_in_parent=_resume_collector, after_in_child=_resume_collector)
@@ -76,10 +77,15 @@ def _require_gpus(count: int = 2) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """With ``--no-skips``, report a skipped test as failed, so that a missing program does not look like a success."""
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """With ``--no-skips``, report a skipped test as failed, so that a missing program does not look
+    like a success.
+    """
     report = yield
-    if isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):  # Only skips have a tuple.
+    # Only skips have a tuple.
+    if isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):
         _file, _line, reason = report.longrepr
         report.outcome, report.longrepr = "failed", reason
     return report
@@ -87,13 +93,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Use one process more than there are CPUs, because many tests wait for timers of the processes that they start."""
+    """Use one process more than there are CPUs, because many tests wait for timers of the processes
+    that they start.
+    """
     return len(os.sched_getaffinity(0)) + 1
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector away from the millions of objects that importing the tests creates."""
+    """Keep the garbage collector away from the millions of objects that importing the tests
+    creates.
+    """
     gc.disable()
     try:
         return (yield)

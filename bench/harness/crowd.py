@@ -56,7 +56,12 @@ class SimulatedMembers:
         self._processes = []
         self._process_of = {name: number for number, share in enumerate(shares) for name in share}
         for share in shares:
-            config = {"host": host, "port": port, "user": endpoint.user, "password": endpoint.password}
+            config = {
+                "host": host,
+                "port": port,
+                "user": endpoint.user,
+                "password": endpoint.password,
+            }
             config |= {"job": NAME, "names": share, "nodes": nodes, "beat": BEAT}
             process = subprocess.Popen(
                 [sys.executable, "-P", str(SCRIPTS / "crowd_member.py"), json.dumps(config)],
@@ -88,7 +93,9 @@ class SimulatedMembers:
 
     def send(self, command: dict[str, Any]) -> None:
         """Send a command to all helper processes, or for `end` only to the one that hosts the named member."""
-        chosen = [self._process_of[command["end"]]] if "end" in command else range(len(self._processes))
+        chosen = (
+            [self._process_of[command["end"]]] if "end" in command else range(len(self._processes))
+        )
         for number in chosen:
             pipe = self._processes[number].stdin
             assert pipe is not None
@@ -112,7 +119,9 @@ class SimulatedMembers:
         try:
             message = self._messages.get(timeout=within)
         except queue.Empty:
-            raise TimeoutError(f"the simulated members did not report {key!r} within {within:g} s") from None
+            raise TimeoutError(
+                f"the simulated members did not report {key!r} within {within:g} s"
+            ) from None
         if key not in message:
             raise RuntimeError(f"unexpected message from the simulated members: {message}")
         return message

@@ -23,7 +23,10 @@ def quantiles(values: Sequence[float], at: Sequence[float], digits: int = 1) -> 
         digits: The number of decimal places in the results.
     """
     ordered = sorted(values)
-    return [round(ordered[math.ceil(part * len(ordered)) - 1], digits) if ordered else None for part in at]
+    return [
+        round(ordered[math.ceil(part * len(ordered)) - 1], digits) if ordered else None
+        for part in at
+    ]
 
 
 def slope(x: Sequence[float], y: Sequence[float]) -> float:

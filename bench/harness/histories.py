@@ -27,7 +27,9 @@ EPOCHS = 12
 STEPS = 21
 """Steps per epoch in workloads/exact_net.py."""
 PACE = 0.02
-"""Extra seconds per micro-batch, which keep the run from finishing before its faults are injected."""
+"""Extra seconds per micro-batch, which keep the run from finishing before its faults are
+injected.
+"""
 
 TRIES = 3
 
@@ -68,7 +70,9 @@ def _kill_twice(stage: Stage) -> None:
     """Kill a worker, and kill a second one as soon as the membership without the first is published."""
     world = stage.trains(5)
     first, second = world.members[1], world.members[3]
-    done = stage.at_event(WorldChanged, lambda w: first.worker in w.removed, lambda: stage.kill(second))
+    done = stage.at_event(
+        WorldChanged, lambda w: first.worker in w.removed, lambda: stage.kill(second)
+    )
     stage.kill(first)
     wait_for("the second kill", done.is_set, WITHIN)
     wait_for("the second membership change", lambda: _removed(stage, second), WITHIN)
@@ -85,8 +89,9 @@ def _killed_twice(stage: Stage) -> None:
     if recovered and recovered[0] < seen[0]:
         raise DidNotHappen("the first rebuild was complete before the second death was known")
     stage.happened.append(
-        f"{', '.join(first.removed)} died (generation {first.generation}); {', '.join(second.removed)} died "
-        f"before that generation had completed a step (generation {second.generation})"
+        f"{', '.join(first.removed)} died (generation {first.generation}); "
+        f"{', '.join(second.removed)} died before that generation had completed a step "
+        f"(generation {second.generation})"
     )
 
 
@@ -101,7 +106,9 @@ def _join_and_kill(stage: Stage) -> None:
 
 
 def _joined_and_killed(stage: Stage) -> None:
-    death = next((w for w in stage.log.of(WorldChanged) if w.removed and w.status == "running"), None)
+    death = next(
+        (w for w in stage.log.of(WorldChanged) if w.removed and w.status == "running"), None
+    )
     if death is None:
         raise DidNotHappen("no worker died")
     died = stage.log.places(WorldChanged, lambda e: e.generation == death.generation)[0]
@@ -177,10 +184,16 @@ def _frozen(stage: Stage) -> None:
     again = next((w for w in stage.log.of(WorldChanged) if set(w.added) & set(world.removed)), None)
     if again is None:
         raise DidNotHappen("the frozen worker never rejoined")
-    before = {m.pid for w in stage.log.of(WorldChanged) for m in w.members if w.generation < world.generation}
+    before = {
+        m.pid
+        for w in stage.log.of(WorldChanged)
+        for m in w.members
+        if w.generation < world.generation
+    }
     same = {m.pid for m in again.members} <= before
     stage.happened.append(
-        f"{world.removed[0]} was frozen and evicted; it rejoined as {'the same' if same else 'a new'} process"
+        f"{world.removed[0]} was frozen and evicted; it rejoined as "
+        f"{'the same' if same else 'a new'} process"
     )
 
 
@@ -193,7 +206,11 @@ def _kill_broker(stage: Stage) -> None:
     stage.trains(3)
     stage.kill_part("membership")
     stage.kill(stage.world.members[0])
-    wait_for("one more death", lambda: len([w for w in stage.log.of(WorldChanged) if w.removed]) >= 2, WITHIN)
+    wait_for(
+        "one more death",
+        lambda: len([w for w in stage.log.of(WorldChanged) if w.removed]) >= 2,
+        WITHIN,
+    )
     stage.trains(3)
 
 
@@ -205,8 +222,12 @@ def _deaths(count: int) -> Proof:
         if len(worlds) < count or len(killed) < count:
             raise DidNotHappen(f"{len(killed)} of {count} deaths, {len(worlds)} membership changes")
         if not again:
-            raise DidNotHappen("no worker died in the middle of a step: no micro-batch was recomputed")
-        stage.happened.append(f"{len(killed)} killed, {again} in-flight micro-batches recomputed by other workers")
+            raise DidNotHappen(
+                "no worker died in the middle of a step: no micro-batch was recomputed"
+            )
+        stage.happened.append(
+            f"{len(killed)} killed, {again} in-flight micro-batches recomputed by other workers"
+        )
 
     return proof
 
@@ -221,15 +242,21 @@ HISTORIES = (
     History("2 workers", 2),
     History("3 workers", 3),
     History("5 workers", 5),
-    History("3 workers, one killed in mid-step", 3, proof=_deaths(1), die=f"n0-1:{EPOCHS * STEPS // 2}"),
+    History(
+        "3 workers, one killed in mid-step", 3, proof=_deaths(1), die=f"n0-1:{EPOCHS * STEPS // 2}"
+    ),
     History("3 workers, killed one after the other", 3, _kill_three, _deaths(3)),
     History("1 to 3 to 2 to 4 workers", 1, _scale_up_and_down, _scaled_up_and_down),
     History("5 workers, a kill during a rebuild", 5, _kill_twice, _killed_twice),
     History("3 workers, a join during a kill", 3, _join_and_kill, _joined_and_killed),
     History("3 workers, one frozen and back again", 3, _freeze, _frozen),
     History("3 workers, broker and membership killed with workers", 3, _kill_broker, _deaths(2)),
-    History("3 workers, all killed", 3, _kill_all, _restored, flags=("--checkpoint-every-steps", "20")),
+    History(
+        "3 workers, all killed", 3, _kill_all, _restored, flags=("--checkpoint-every-steps", "20")
+    ),
 )
 QUICK = (0, 1, 3, 5)
 NOISE = (0, 1, 2, 3, 6, 12)
-"""Indexes of the scenarios that run with an adaptive batch size: several worker counts, kills and a restore."""
+"""Indexes of the scenarios that run with an adaptive batch size: several worker counts, kills and a
+restore.
+"""

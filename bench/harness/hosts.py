@@ -8,8 +8,8 @@ Example:
     hosts.disconnect(host)              # All packets are dropped, without resets or refusals.
     hosts.reconnect(host)
 
-All devices exist in this process's own network namespace, which the kernel removes with its last process. The machine's
-network is not modified.
+All devices exist in this process's own network namespace, which the kernel removes with its last
+process. The machine's network is not modified.
 """
 
 from __future__ import annotations
@@ -30,11 +30,16 @@ HERE = "10.77.0.1"
 _MARK = "BENCH_OWN_NETWORK"
 _NAMESPACE_TIMEOUT = 10.0
 _BUCKET = ("burst", "128k", "latency", "50ms")
-"""The burst holds a whole 64 KB offloaded segment, and the queue is long enough to avoid retransmission timeouts."""
+"""The burst holds a whole 64 KB offloaded segment, and the queue is long enough to avoid
+retransmission timeouts.
+"""
 
 
 class NoNetworks(Exception):
-    """Raised if network namespaces cannot be created on this machine. The message gives the reason."""
+    """Raised if network namespaces cannot be created on this machine.
+
+    The message gives the reason.
+    """
 
 
 @dataclass(frozen=True)
@@ -85,7 +90,9 @@ class Hosts:
     """
 
     _ports = itertools.count()
-    """Counter for unique port names, because the kernel removes the port of a finished host asynchronously."""
+    """Counter for unique port names, because the kernel removes the port of a finished host
+    asynchronously.
+    """
 
     def __init__(self, offspring: ProcessTracker, directory: Path, *, mbit: float = 0.0) -> None:
         self._offspring = offspring
@@ -110,7 +117,18 @@ class Hosts:
         _wait_for_namespace(first.pid)
         prefix = ("nsenter", f"--net=/proc/{first.pid}/ns/net", "--")
         host = Host(f"10.77.0.{self._made + 1}", prefix, f"p{next(self._ports)}")
-        _ip("link", "add", host.port, "type", "veth", "peer", "name", "eth0", "netns", str(first.pid))
+        _ip(
+            "link",
+            "add",
+            host.port,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            str(first.pid),
+        )
         _ip("link", "set", host.port, "master", "br0")
         _ip("link", "set", host.port, "up")
         _ip("link", "set", "lo", "up", inside=host)
@@ -118,7 +136,8 @@ class Hosts:
         _ip("link", "set", "eth0", "up", inside=host)
         if self._mbit:
             limit = ("root", "tbf", "rate", f"{self._mbit:g}mbit", *_BUCKET)
-            _configure("tc", "qdisc", "add", "dev", "eth0", *limit, inside=host)  # The traffic from the host.
+            # The traffic from the host.
+            _configure("tc", "qdisc", "add", "dev", "eth0", *limit, inside=host)
             _configure("tc", "qdisc", "add", "dev", host.port, *limit)  # The traffic to the host.
         return host
 
@@ -133,7 +152,10 @@ class Hosts:
         _ip("link", "set", host.port, "up")
 
     def close(self) -> None:
-        """Delete the bridge, so that a new one can be created. The hosts disappear when their processes exit."""
+        """Delete the bridge, so that a new one can be created.
+
+        The hosts disappear when their processes exit.
+        """
         _ip("link", "delete", "br0")
 
 

@@ -1,7 +1,8 @@
 """Time-slices the runs that a benchmark compares: each runs for one second while all others are stopped.
 
-The speed of a virtual machine can drift by 20% within a minute, so consecutive runs cannot resolve a 5% difference.
-Timer-driven work, such as heartbeats and snapshots, becomes due during each pause and counts against the run.
+The speed of a virtual machine can drift by 20% within a minute, so consecutive runs cannot resolve
+a 5% difference. Timer-driven work, such as heartbeats and snapshots, becomes due during each pause
+and counts against the run.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class Contender:
             self._since = time.time()
 
     def before_resume(self) -> None:
-        """Act at the end of a pause, while the processes are still stopped. Subclasses may override this."""
+        """Act at the end of a pause, while the processes are still stopped.
+
+        Subclasses may override this.
+        """
 
     def resume(self) -> None:
         """Resume the run's processes, youngest first."""
@@ -74,9 +78,14 @@ class ClockedContender(Contender):
 
 
 def take_turns(
-    runs: Sequence[Contender], within: float, turn: float = TURN, between_turns: Callable[[], None] = lambda: None
+    runs: Sequence[Contender],
+    within: float,
+    turn: float = TURN,
+    between_turns: Callable[[], None] = lambda: None,
 ) -> None:
-    """Alternate between the runs until all have finished. `between_turns` takes no time from any run.
+    """Alternate between the runs until all have finished.
+
+    `between_turns` takes no time from any run.
 
     Raises:
         NotInTime: If the runs have not finished after `within` seconds.

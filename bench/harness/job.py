@@ -39,7 +39,9 @@ class NotInTime(Exception):
     """Raised if an expected condition is not met before its timeout."""
 
 
-def wait_for(what: str, condition: Callable[[], T | None], within: float, every: float = 0.005) -> T:
+def wait_for(
+    what: str, condition: Callable[[], T | None], within: float, every: float = 0.005
+) -> T:
     """Poll `condition` until it returns a truthy value, and return that value.
 
     Raises:
@@ -77,7 +79,9 @@ class Log:
         """Return all events of a type that have been received so far."""
         return [r.event for r in self.received if isinstance(r.event, kind)]
 
-    def places(self, kind: type[E], predicate: Callable[[E], bool] = lambda _event: True) -> list[int]:
+    def places(
+        self, kind: type[E], predicate: Callable[[E], bool] = lambda _event: True
+    ) -> list[int]:
         """Return the sequence numbers of the events of a type that satisfy a predicate."""
         return [r.seq for r in self.received if isinstance(r.event, kind) and predicate(r.event)]
 
@@ -111,7 +115,8 @@ class Job:
             workers: The number of workers per node.
             nodes: The number of nodes that `start` starts.
             min_nodes: The number of nodes that training waits for.
-            max_nodes: The largest size, by default `nodes`. With more than one, `reknit up` provides the control plane.
+            max_nodes: The largest size, by default `nodes`. With more than one, `reknit up`
+                provides the control plane.
             ring: Whether the job runs in ring mode.
             flags: Additional flags for `reknit run`.
             env: Additional environment variables for all processes.
@@ -166,8 +171,21 @@ class Job:
         return {mark.what: mark.pid for mark in found.children} if found else {}
 
     def _start_node(self, node: str, host: Host | None) -> None:
-        flags = ["--job", NAME, "--node", node, "--nproc-per-node", str(self._workers), "--threads", "1"]
-        flags += ["--nnodes", f"{self._min_nodes}:{self._max_nodes}"] if self._max_nodes > 1 else ["--standalone"]
+        flags = [
+            "--job",
+            NAME,
+            "--node",
+            node,
+            "--nproc-per-node",
+            str(self._workers),
+            "--threads",
+            "1",
+        ]
+        flags += (
+            ["--nnodes", f"{self._min_nodes}:{self._max_nodes}"]
+            if self._max_nodes > 1
+            else ["--standalone"]
+        )
         if host:
             flags += ["--host", host.address]
             self.host_of[node] = host
@@ -176,7 +194,10 @@ class Job:
         self.launchers[node] = self._reknit(node, *command, prefix=prefix)
 
     def start_server(self, name: str, host: Host | None = None) -> subprocess.Popen[bytes]:
-        """Start a reduction server for a job with several nodes, after `start`. The server's tag is its name."""
+        """Start a reduction server for a job with several nodes, after `start`.
+
+        The server's tag is its name.
+        """
         where = ["--host", host.address] if host else []
         command = ("service", "reduction", "--job", NAME, "--name", name, *where)
         return self._reknit(name, *command, prefix=host.prefix if host else ())
@@ -210,7 +231,9 @@ class Job:
 
     def _reknit(self, tag: str, *args: str, prefix: Sequence[str] = ()) -> subprocess.Popen[bytes]:
         command = [*prefix, sys.executable, "-P", "-m", "reknit.cli", *args]
-        return self._offspring.start(command, tag=tag, log=self.log_file, env=self._env, cwd=self.home)
+        return self._offspring.start(
+            command, tag=tag, log=self.log_file, env=self._env, cwd=self.home
+        )
 
     def endpoint(self) -> Endpoint | None:
         """Return the endpoint of the job's broker, or None if the broker has not started yet."""

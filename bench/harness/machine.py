@@ -59,7 +59,11 @@ class Busy:
             except psutil.NoSuchProcess:
                 continue
             ours[pid] = used.user + used.system
-        return cls(time.monotonic(), sum(times) - times.idle - times.iowait - times.guest - times.guest_nice, ours)
+        return cls(
+            time.monotonic(),
+            sum(times) - times.idle - times.iowait - times.guest - times.guest_nice,
+            ours,
+        )
 
     def others_since(self, before: Busy) -> float:
         """Return the fraction of the machine's CPU time, from 0 to 1, that other processes used since `before`.

@@ -15,7 +15,9 @@ def lines_added(script: Path) -> int:
 
 def install(script: Path, modules: Iterable[Path], directory: Path, *, with_reknit: bool) -> Path:
     """Copy a script to `train.py` in a directory, link the modules that it imports, and return the copy."""
-    lines = [line for line in script.read_text().splitlines() if with_reknit or not line.endswith(_MARK)]
+    lines = [
+        line for line in script.read_text().splitlines() if with_reknit or not line.endswith(_MARK)
+    ]
     copy = directory / "train.py"
     copy.write_text("\n".join(lines))
     for module in modules:

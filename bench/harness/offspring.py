@@ -5,9 +5,9 @@ Example:
         process = offspring.start([...], tag="node1", log=path)
         offspring.alive("node1")       # The PIDs, even of processes that were reparented.
 
-Each process inherits a marker in its environment, so it is found even if it is orphaned or starts a new session.
-Processes without the marker are never signaled. Leaving the block, also by Ctrl-C or SIGTERM, terminates all tracked
-processes.
+Each process inherits a marker in its environment, so it is found even if it is orphaned or starts a
+new session. Processes without the marker are never signaled. Leaving the block, also by Ctrl-C or
+SIGTERM, terminates all tracked processes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class ProcessTracker:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         """Terminate all remaining processes, with a shorter grace period after an exception."""
         self.end(10.0 if kind is None else 2.0)
@@ -91,8 +94,9 @@ class ProcessTracker:
     def kill(self, tag: str = "") -> float:
         """Send SIGKILL to all processes with a tag, like a power failure, and return the wall-clock time of the kill.
 
-        The youngest processes are killed first. The kernel needs tens of milliseconds to tear down a large process, and
-        the processes whose deaths are being waited for should not queue behind the others.
+        The youngest processes are killed first. The kernel needs tens of milliseconds to tear down
+        a large process, and the processes whose deaths are being waited for should not queue behind
+        the others.
         """
         pids = self.alive(tag)[::-1]
         at = time.time()
@@ -123,7 +127,8 @@ class ProcessTracker:
 def _environment(pid: int) -> bytes:
     """Return a process's variables, each between two null bytes. A zombie has none."""
     try:
-        # Benchmarks poll all processes while they measure, and pathlib would cost more than the read.
+        # Benchmarks poll all processes while they measure, and pathlib would cost more than the
+        # read.
         with open(f"/proc/{pid}/environ", "rb", buffering=0) as file:  # noqa: PTH123
             return b"\0" + file.read()
     except OSError:  # The process has exited, or belongs to another user.

@@ -1,7 +1,10 @@
-"""Installs torchft and NVIDIA's ft_launcher into separate virtual environments. `make bench-peers` runs this file.
+"""Installs torchft and NVIDIA's ft_launcher into separate virtual environments.
 
-The peers must not become part of the project's environment or lock file. Each environment is created once, in the
-user's cache directory. The options `--torchft-python` and `--ft-launcher-python` of recovery.py select different ones.
+`make bench-peers` runs this file.
+
+The peers must not become part of the project's environment or lock file. Each environment is
+created once, in the user's cache directory. The options `--torchft-python` and
+`--ft-launcher-python` of recovery.py select different ones.
 """
 
 from __future__ import annotations
@@ -32,7 +35,9 @@ FT_LAUNCHER_REQUIREMENTS = (
     "pyyaml",
     "torch",
 )
-"""The requirements of nvidia-resiliency-ext, without those that only its web services and its build need."""
+"""The requirements of nvidia-resiliency-ext, without those that only its web services and its build
+need.
+"""
 INSTALL_TIMEOUT = 900.0
 
 
@@ -65,7 +70,8 @@ class Environment:
         Raises:
             NotInstalled: If the interpreter cannot import the peer, or the installation fails.
         """
-        # Do not resolve symlinks, because a virtual environment is selected by the interpreter's path.
+        # Do not resolve symlinks, because a virtual environment is selected by the interpreter's
+        # path.
         python = chosen.absolute() if chosen else self._cached_python()
         _run(python, "-c", f"import {self.module}")
         return python
@@ -73,7 +79,9 @@ class Environment:
     def version(self, python: Path) -> str:
         """Return the name and version of the peer's distribution that an interpreter has."""
         package = self.module.partition(".")[0]
-        lookup = f"import importlib.metadata as m; name = m.packages_distributions()[{package!r}][0]"
+        lookup = (
+            f"import importlib.metadata as m; name = m.packages_distributions()[{package!r}][0]"
+        )
         try:
             return _run(python, "-c", f"{lookup}; print(name, m.version(name))")
         except NotInstalled:  # A source checkout has no metadata.
@@ -94,7 +102,9 @@ class Environment:
 
 def _run(python: Path, *args: str) -> str:
     try:
-        done = subprocess.run([python, *args], capture_output=True, text=True, check=False, timeout=INSTALL_TIMEOUT)
+        done = subprocess.run(
+            [python, *args], capture_output=True, text=True, check=False, timeout=INSTALL_TIMEOUT
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NotInstalled(str(error)) from error
     if done.returncode:
@@ -104,7 +114,17 @@ def _run(python: Path, *args: str) -> str:
 
 
 def _pip_install(python: Path, *args: str) -> None:
-    _run(python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-c", str(CONSTRAINTS), *args)
+    _run(
+        python,
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "-c",
+        str(CONSTRAINTS),
+        *args,
+    )
 
 
 def _install_torchft(python: Path, release: str) -> None:
@@ -123,7 +143,13 @@ def _install_ft_launcher(python: Path, release: str) -> None:
     site_packages = _run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))")
     wheel_tags = ("--python-version=3.12", f"--platform=manylinux_2_39_{platform.machine()}")
     _pip_install(python, *FT_LAUNCHER_REQUIREMENTS)
-    _pip_install(python, "--no-deps", f"--target={site_packages}", *wheel_tags, f"nvidia-resiliency-ext=={release}")
+    _pip_install(
+        python,
+        "--no-deps",
+        f"--target={site_packages}",
+        *wheel_tags,
+        f"nvidia-resiliency-ext=={release}",
+    )
 
 
 TORCHFT = Environment("torchft", "0.3.0", "torchft", _install_torchft)
@@ -135,7 +161,9 @@ FT_LAUNCHER = Environment(
 def main() -> int:
     environments = {environment.name: environment for environment in (TORCHFT, FT_LAUNCHER)}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=environments, help="the peers to install (default: all)")
+    parser.add_argument(
+        "--only", nargs="+", choices=environments, help="the peers to install (default: all)"
+    )
     status = 0
     for name in parser.parse_args().only or environments:
         try:

@@ -1,4 +1,7 @@
-"""The base class of the benchmarked systems. It finds workers by their step logs, and nodes by their process tags."""
+"""The base class of the benchmarked systems.
+
+It finds workers by their step logs, and nodes by their process tags.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,9 @@ class Processes:
     def workers(self) -> dict[str, set[int]]:
         """Return the PIDs of the running workers by worker name."""
         alive = set(self.offspring.alive())
-        return {d.worker: {pid} for pid, d in latest_steps(self.reader.look()).items() if pid in alive}
+        return {
+            d.worker: {pid} for pid, d in latest_steps(self.reader.look()).items() if pid in alive
+        }
 
     def on_node(self, node: str) -> set[int]:
         """Return the PIDs of a node's running workers."""

@@ -1,7 +1,7 @@
 """Limits processes to a fraction of a CPU core with cgroups, to simulate machines of different speeds.
 
-A process joins a cgroup by writing its PID to `cgroup.procs` in the cgroup's directory. This requires root and a
-writable `cpu` controller (cgroup v1 or v2).
+A process joins a cgroup by writing its PID to `cgroup.procs` in the cgroup's directory. This
+requires root and a writable `cpu` controller (cgroup v1 or v2).
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PERIOD = 10_000
-"""The CPU quota period in microseconds. It is shorter than the default of 100 ms, to avoid long throttling pauses."""
+"""The CPU quota period in microseconds.
+
+It is shorter than the default of 100 ms, to avoid long throttling pauses.
+"""
 _ROOTS = (Path("/sys/fs/cgroup/cpu"), Path("/sys/fs/cgroup"))
 
 
@@ -38,7 +41,9 @@ def cpu_limits(shares: Sequence[float]) -> Iterator[list[Path]]:
                 made.append(group)
                 _limit(group, int(share * PERIOD))
             except OSError as error:
-                raise NoControlGroups(f"failed to create a cgroup with a CPU limit: {error}") from error
+                raise NoControlGroups(
+                    f"failed to create a cgroup with a CPU limit: {error}"
+                ) from error
         yield groups
     finally:
         for group in made:

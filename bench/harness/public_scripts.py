@@ -1,8 +1,8 @@
 """Public training scripts, copied from clones of their repositories and prepared to run on CPUs.
 
-Both launchers get the same copy. It differs from the original in three ways: lines that require a GPU are replaced
-(`ON_CPU`), the data and the model are smaller (`Public.replacements`), and the first line imports workloads/seeded.py.
-Data that a script would download is generated.
+Both launchers get the same copy. It differs from the original in three ways: lines that require a
+GPU are replaced (`ON_CPU`), the data and the model are smaller (`Public.replacements`), and the
+first line imports workloads/seeded.py. Data that a script would download is generated.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ ON_CPU = (
     (r", device_ids=\[[^]]*\]", ""),
     (r'f"cuda:\{self\.gpu_id\}"', '"cpu"'),
     (r'torch\.device\(f"\{.*?\}"\)', 'torch.device("cpu")'),
-    (r"print\('using CPU, this will be slow'\)", "model = torch.nn.parallel.DistributedDataParallel(model)"),
+    (
+        r"print\('using CPU, this will be slow'\)",
+        "model = torch.nn.parallel.DistributedDataParallel(model)",
+    ),
     (r"^(\s*)if not verify_min_gpu_count\(.*\):$", r"\1if False:"),
 )
 """Patterns of code that requires a GPU, and their replacements."""
@@ -36,7 +39,8 @@ class Public:
     """A public script.
 
     Attributes:
-        repository, directory, script: Its location on GitHub. Without a repository, the script is in bench/workloads.
+        repository, directory, script: Its location on GitHub. Without a repository, the script is
+            in bench/workloads.
         args: Its arguments.
         results: A pattern that matches the losses and metrics that it prints, without timings.
         data: Generates its input files in a directory.
@@ -64,7 +68,9 @@ def _pets(directory: Path) -> None:
     from PIL import Image
 
     (directory / "pets").mkdir()
-    pixels = torch.randint(256, (360, 64, 64, 3), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
+    pixels = torch.randint(
+        256, (360, 64, 64, 3), generator=torch.Generator().manual_seed(0), dtype=torch.uint8
+    )
     for number, image in enumerate(pixels.numpy()):
         Image.fromarray(image).save(directory / "pets" / f"kind{number % 5}_{number}.jpg")
 
@@ -91,10 +97,18 @@ SCRIPTS = {
         "distributed/minGPT-ddp/mingpt",
         "main.py",
         (
-            *("trainer_config.max_epochs=2", "trainer_config.batch_size=8", "trainer_config.save_every=1"),
+            *(
+                "trainer_config.max_epochs=2",
+                "trainer_config.batch_size=8",
+                "trainer_config.save_every=1",
+            ),
             *("trainer_config.data_loader_workers=0", "trainer_config.use_amp=False"),
             *("gpt_config.n_layer=2", "gpt_config.n_head=2", "gpt_config.n_embd=64"),
-            *("data_config.path=input.txt", "data_config.block_size=32", "data_config.truncate=0.2"),
+            *(
+                "data_config.path=input.txt",
+                "data_config.block_size=32",
+                "data_config.truncate=0.2",
+            ),
         ),
         results=r"\[RANK\d\] Epoch \d+ \| Iter \d+ \| \w+ Loss [\d.]+",
         data=_text,
@@ -105,7 +119,21 @@ SCRIPTS = {
         "imagenet",
         "main.py",
         (
-            *("--dummy", "-a", "resnet18", "-b", "24", "-j", "0", "--seed", "1", "--epochs", "2", "-p", "100"),
+            *(
+                "--dummy",
+                "-a",
+                "resnet18",
+                "-b",
+                "24",
+                "-j",
+                "0",
+                "--seed",
+                "1",
+                "--epochs",
+                "2",
+                "-p",
+                "100",
+            ),
             *("--dist-backend", "gloo", "--dist-url", "env://", "--world-size", "3"),
         ),
         results=r"Loss \S+ \(\S+\)|Acc@1 [\d.]+ Acc@5 [\d.]+",
@@ -143,12 +171,19 @@ SCRIPTS = {
         "examples/pytorch/basics",
         "backbone_image_classifier.py",
         (
-            *("--trainer.max_epochs=1", "--trainer.limit_train_batches=100", "--trainer.logger=false"),
+            *(
+                "--trainer.max_epochs=1",
+                "--trainer.limit_train_batches=100",
+                "--trainer.logger=false",
+            ),
             *("--trainer.devices=3", "--trainer.strategy=ddp"),
         ),
         results=r"test_loss\W+[\d.]+",
         data=_digits,
-        replacements=((r"^DATASETS_PATH = .*", 'DATASETS_PATH = "."'), (r", transform=transforms.ToTensor\(\)", "")),
+        replacements=(
+            (r"^DATASETS_PATH = .*", 'DATASETS_PATH = "."'),
+            (r", transform=transforms.ToTensor\(\)", ""),
+        ),
         env={"PL_USE_MOCKED_MNIST": "1"},
         needs=("jsonargparse", "lightning"),
     ),
@@ -156,7 +191,9 @@ SCRIPTS = {
 
 
 def source_of(script: Public, clones: Path) -> Path:
-    """Return the directory of a script. Its repository is cloned unless `clones` already contains it.
+    """Return the directory of a script.
+
+    Its repository is cloned unless `clones` already contains it.
 
     Raises:
         subprocess.SubprocessError: If git fails to clone the repository.
@@ -166,7 +203,9 @@ def source_of(script: Public, clones: Path) -> Path:
     into = clones / script.repository.partition("/")[2]
     if not into.exists():
         address = f"https://github.com/{script.repository}"
-        subprocess.run(["git", "clone", "-q", "--depth", "1", address, str(into)], check=True, timeout=300)
+        subprocess.run(
+            ["git", "clone", "-q", "--depth", "1", address, str(into)], check=True, timeout=300
+        )
     return into / script.directory
 
 
@@ -177,7 +216,9 @@ def prepare(script: Public, clones: Path, into: Path) -> None:
             text = file.read_text()
             for pattern, replacement in (*ON_CPU, *script.replacements):
                 text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
-            (into / file.name).write_text(f"import seeded\n{text}" if file.name == script.script else text)
+            (into / file.name).write_text(
+                f"import seeded\n{text}" if file.name == script.script else text
+            )
         elif file.is_file():
             shutil.copy(file, into)
     shutil.copy(LOCAL_SCRIPTS / "seeded.py", into)

@@ -1,7 +1,7 @@
 """Generates random fault scenarios from a seed: the faults, their targets, their order and whether they overlap.
 
-The same seed always gives the same faults. Their timing within a step depends on the machine, so reproducing a failure
-may take several runs.
+The same seed always gives the same faults. Their timing within a step depends on the machine, so
+reproducing a failure may take several runs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,13 @@ from typing import Literal
 from harness.histories import History
 from harness.job import NAME, wait_for
 from harness.stage import WITHIN, DidNotHappen, Stage
-from reknit.events import CheckpointCommitted, CheckpointRestored, DrainRequested, Member, StepsCommitted
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointRestored,
+    DrainRequested,
+    Member,
+    StepsCommitted,
+)
 
 MAX_WORKERS = 5
 """Maximum number of workers in a random scenario."""
@@ -95,7 +101,10 @@ def _size_after(what: What, size: int, rng: random.Random) -> int:
 
 
 def history(seed: int) -> History:
-    """Return the runnable fault scenario for a seed. It is not retried, so any problem counts as a failure."""
+    """Return the runnable fault scenario for a seed.
+
+    It is not retried, so any problem counts as a failure.
+    """
     plan = draw(seed)
     return History(
         f"seed {seed}: {plan}",
@@ -130,12 +139,18 @@ def perform(plan: Plan, stage: Stage) -> None:
 def _steps(stage: Stage, count: int) -> None:
     """Wait until `count` more steps have been committed."""
     last = stage.log.of(StepsCommitted)[-1].last
-    wait_for(f"{count} steps", lambda: stage.log.of(StepsCommitted)[-1].last >= last + count, WITHIN)
+    wait_for(
+        f"{count} steps", lambda: stage.log.of(StepsCommitted)[-1].last >= last + count, WITHIN
+    )
 
 
 def _picked(stage: Stage, act: Act) -> Member:
     """Return the running member that an action targets."""
-    running = wait_for("a running member", lambda: [m for m in stage.world.members if _is_running(m)] or None, WITHIN)
+    running = wait_for(
+        "a running member",
+        lambda: [m for m in stage.world.members if _is_running(m)] or None,
+        WITHIN,
+    )
     return running[min(int(act.pick * len(running)), len(running) - 1)]
 
 
@@ -151,7 +166,10 @@ def _gone(stage: Stage, member: Member) -> Callable[[], object]:
     """Return a function that waits until a member has been removed from the membership."""
 
     def removed() -> bool:
-        return all((m.worker, m.incarnation) != (member.worker, member.incarnation) for m in stage.world.members)
+        return all(
+            (m.worker, m.incarnation) != (member.worker, member.incarnation)
+            for m in stage.world.members
+        )
 
     return lambda: wait_for(f"the removal of {member.worker}", removed, WITHIN)
 
@@ -196,7 +214,9 @@ def _killed_part(stage: Stage, name: str) -> Callable[[], object]:
     pid = stage.kill_part(name)
 
     def restarted() -> bool:
-        return any(mark.what == name and mark.pid != pid and mark.alive for mark in stage.job.processes())
+        return any(
+            mark.what == name and mark.pid != pid and mark.alive for mark in stage.job.processes()
+        )
 
     return lambda: wait_for(f"the restart of {name}", restarted, WITHIN)
 
@@ -207,7 +227,9 @@ def _restore(stage: Stage, act: Act) -> Callable[[], object]:
     known = len(stage.log.of(CheckpointRestored))
     for member in stage.trains(act.workers).members:
         stage.kill(member)
-    restored = wait_for("the restored state", lambda: stage.log.of(CheckpointRestored)[known:], WITHIN)
+    restored = wait_for(
+        "the restored state", lambda: stage.log.of(CheckpointRestored)[known:], WITHIN
+    )
     if not restored[0].step:
         raise DidNotHappen("the run restarted from step 0, although a checkpoint existed")
     return _nothing

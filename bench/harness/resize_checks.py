@@ -35,12 +35,14 @@ class Attempt:
 
 
 def step_sample_problems(
-    actual: Mapping[int, Mapping[int, Execution]], expected: Mapping[int, Collection[int]], steps: int
+    actual: Mapping[int, Mapping[int, Execution]],
+    expected: Mapping[int, Collection[int]],
+    steps: int,
 ) -> list[str]:
     """Describe the first optimizer step whose samples differ from those of the reference.
 
-    `actual` is indexed by step and world size. Each step must be complete at one size at least. An execution that was
-    interrupted may lack samples, but must not have any others.
+    `actual` is indexed by step and world size. Each step must be complete at one size at least. An
+    execution that was interrupted may lack samples, but must not have any others.
     """
     for step in range(steps):
         executions = actual.get(step, {})
@@ -53,7 +55,12 @@ def step_sample_problems(
             extra = len(execution.samples) - len(reference.intersection(execution.samples))
             missing = len(reference.difference(execution.samples))
             if extra or (missing and execution.is_complete):
-                return [f"step {step} had {extra} extra and {missing} missing samples at world size {size}"]
+                return [
+                    (
+                        f"step {step} had {extra} extra and {missing} missing samples at world size "
+                        f"{size}"
+                    )
+                ]
     return [] if steps else ["no step was completed"]
 
 
@@ -61,13 +68,23 @@ def max_weight_difference(actual: Sequence[float], expected: Sequence[float]) ->
     """Return the largest absolute difference, or None if any weight is missing or not finite."""
     if len(actual) != len(expected) or not all(map(math.isfinite, (*actual, *expected))):
         return None
-    return max((abs(one - other) for one, other in zip(actual, expected, strict=True)), default=None)
+    return max(
+        (abs(one - other) for one, other in zip(actual, expected, strict=True)), default=None
+    )
 
 
 def resume_problems(before: Attempt, after: Attempt, *, planned: bool) -> list[str]:
-    """Check the step at which a resize resumed. A job that started over would also match the reference."""
+    """Check the step at which a resize resumed.
+
+    A job that started over would also match the reference.
+    """
     next_step = before.steps[-1] + 1
     earliest = next_step if planned else before.steps[0]
     if earliest <= after.steps[0] <= next_step:
         return []
-    return [f"the resize from {before.size} to {after.size} before step {next_step} resumed at step {after.steps[0]}"]
+    return [
+        (
+            f"the resize from {before.size} to {after.size} before step {next_step} resumed at step "
+            f"{after.steps[0]}"
+        )
+    ]

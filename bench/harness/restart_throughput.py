@@ -19,7 +19,11 @@ SECONDS = 25.0
 
 def steps_per_second(workers: int) -> dict[str, float]:
     """Train with the same script under both launchers, and return the throughput of each."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as ours, ProcessTracker() as theirs:
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-") as path,
+        ProcessTracker() as ours,
+        ProcessTracker() as theirs,
+    ):
         systems = {
             "reknit-restart": Restarted(ours, Path(path, "reknit"), "kill-worker", workers),
             "torchrun": Torchrun(theirs, Path(path, "torchrun"), "kill-worker", workers),
@@ -30,9 +34,14 @@ def steps_per_second(workers: int) -> dict[str, float]:
             until_whole(system, system.offspring, workers, 0.0)
         since = time.time() + len(systems) * Torchrun.warmup_seconds
         until = since + len(systems) * SECONDS
-        runs = {name: Contender(system.offspring, lambda: time.time() > until) for name, system in systems.items()}
+        runs = {
+            name: Contender(system.offspring, lambda: time.time() > until)
+            for name, system in systems.items()
+        }
         take_turns(list(runs.values()), float("inf"))
-        return {name: rate(systems[name].reader.look(), run, since, until) for name, run in runs.items()}
+        return {
+            name: rate(systems[name].reader.look(), run, since, until) for name, run in runs.items()
+        }
 
 
 def rate(done: list[StepRecord], run: Contender, since: float, until: float) -> float:

@@ -1,7 +1,8 @@
 """Injects one fault into a running system, and measures the recovery from the workers' step logs.
 
-`inject_fault` waits for a random delay, injects the fault, waits until the survivors have recovered, and restores the
-full number of workers. Each benchmarked system implements the `System` protocol.
+`inject_fault` waits for a random delay, injects the fault, waits until the survivors have
+recovered, and restores the full number of workers. Each benchmarked system implements the `System`
+protocol.
 """
 
 from __future__ import annotations
@@ -16,7 +17,15 @@ from typing import Protocol
 from harness import machine
 from harness.job import NotInTime, wait_for
 from harness.offspring import ProcessTracker
-from harness.steplog import Reader, excess_gap, latest_steps, step_seconds, steps_lost, whole, whole_at
+from harness.steplog import (
+    Reader,
+    excess_gap,
+    latest_steps,
+    step_seconds,
+    steps_lost,
+    whole,
+    whole_at,
+)
 
 MOMENT = (0.5, 1.5)
 """Range of the random delay, in seconds, between all workers training and the fault."""
@@ -37,14 +46,18 @@ class FaultResult:
         after: The delay between all workers training and the fault.
         step: The latest step completed before the fault.
         recover_s: Time from the fault until the last survivor committed a step; None on timeout.
-        gap_s: The longest pause between steps of any survivor around the fault, minus a normal step.
-        calm_gap_s: The same measure in an equally long window before the fault, which shows the noise.
+        gap_s: The longest pause between steps of any survivor around the fault, minus a normal
+            step.
+        calm_gap_s: The same measure in an equally long window before the fault, which shows the
+            noise.
         step_s: The median step time before the fault.
         steps_lost: Completed steps that had to be repeated.
         pids_kept: Whether the survivors are still the same processes.
-        whole_again_s: Time from the fault until all workers, including the replacement, were training.
+        whole_again_s: Time from the fault until all workers, including the replacement, were
+            training.
         earlier: Earlier faults of the same victim in this run, which increase its restart backoff.
-        join_gap_s: The longest pause of any survivor while the replacement joined, minus a normal step.
+        join_gap_s: The longest pause of any survivor while the replacement joined, minus a normal
+            step.
         load_1m: The machine's load average just before the fault.
         others: The fraction of CPU time that other processes used during the recovery.
         at: The wall-clock time of the fault.
@@ -120,7 +133,8 @@ def inject_fault(
         offspring: Tracks the system's processes.
         workers: The full number of workers.
         rng: Chooses the time and the victim.
-        hit: The fault count of each victim. The least affected victim is chosen, to avoid restart backoff.
+        hit: The fault count of each victim. The least affected victim is chosen, to avoid restart
+            backoff.
         moment: The range of the random delay before the fault, in seconds.
     """
     after = rng.uniform(*moment)
@@ -136,7 +150,12 @@ def inject_fault(
     at = system.inject(victim)
     recovered = again = until = None
     with contextlib.suppress(NotInTime):
-        recovered = wait_for("recovery", lambda: system.recovered_at(before, survivors, at), system.within, every=0.05)
+        recovered = wait_for(
+            "recovery",
+            lambda: system.recovered_at(before, survivors, at),
+            system.within,
+            every=0.05,
+        )
         time.sleep(max(0.0, recovered + AFTER - time.time()))
     done = system.reader.look()
     if recovered is not None:
@@ -147,7 +166,11 @@ def inject_fault(
     normal = step_seconds(done, survivors, at - BEFORE, at)
 
     def gap(since: float, until: float | None) -> float | None:
-        return None if normal is None or until is None else rounded(excess_gap(done, survivors, since, until, normal))
+        return (
+            None
+            if normal is None or until is None
+            else rounded(excess_gap(done, survivors, since, until, normal))
+        )
 
     window = recovered + AFTER - at if recovered else 0.0
     fault = FaultResult(
@@ -183,7 +206,11 @@ def until_whole(system: System, offspring: ProcessTracker, workers: int, since: 
         now = time.time()
         fresh = {record.pid for record in done if record.time > since}
         alive = set(offspring.alive()) if len(fresh) >= workers else set()
-        return whole_at(done, alive, since) if whole(done, alive, workers, max(since, now - 2.0)) else None
+        return (
+            whole_at(done, alive, since)
+            if whole(done, alive, workers, max(since, now - 2.0))
+            else None
+        )
 
     return wait_for(f"{workers} training workers", check, WHOLE_WITHIN, every=0.2)
 

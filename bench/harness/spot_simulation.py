@@ -1,4 +1,7 @@
-"""A seeded simulation of goodput on many spot instances. It performs no I/O. goodput_sim.py lists its assumptions."""
+"""A seeded simulation of goodput on many spot instances.
+
+It performs no I/O. goodput_sim.py lists its assumptions.
+"""
 
 from __future__ import annotations
 
@@ -74,21 +77,31 @@ def draw_instances(nodes: int, assumptions: Assumptions, seed: int) -> list[Inst
 
 def availability(instances: Sequence[Instance], nodes: int, assumptions: Assumptions) -> float:
     """Return the fraction of the nodes that exist on average, which is the upper bound of the goodput."""
-    node_seconds = sum(min(instance.end, assumptions.seconds) - instance.start for instance in instances)
+    node_seconds = sum(
+        min(instance.end, assumptions.seconds) - instance.start for instance in instances
+    )
     return node_seconds / (nodes * assumptions.seconds)
 
 
-def goodput(instances: Sequence[Instance], nodes: int, costs: Costs, assumptions: Assumptions) -> float:
+def goodput(
+    instances: Sequence[Instance], nodes: int, costs: Costs, assumptions: Assumptions
+) -> float:
     """Return the simulated useful work as a fraction of the work of a failure-free run."""
-    changes = []  # Each entry has the time, the change of the number of training nodes, and the stall.
+    # Each entry has the time, the change of the number of training nodes, and the stall.
+    changes = []
     for instance in instances:
         admitted, stall = 0.0, 0.0
         if instance.start:
-            admitted = math.ceil((instance.start + costs.join) / assumptions.admit_every) * assumptions.admit_every
+            admitted = (
+                math.ceil((instance.start + costs.join) / assumptions.admit_every)
+                * assumptions.admit_every
+            )
             stall = costs.return_stall
         if admitted < instance.end:
             changes.append((admitted, 1, stall))
-            changes.append((instance.end, -1, costs.notice_stall if instance.notice else costs.kill_stall))
+            changes.append(
+                (instance.end, -1, costs.notice_stall if instance.notice else costs.kill_stall)
+            )
     changes = sorted(change for change in changes if change[0] < assumptions.seconds)
     node_seconds, training, productive_from = 0.0, 0, 0.0
     for time, change, stall in [*changes, (assumptions.seconds, 0, 0.0)]:

@@ -19,14 +19,26 @@ MICRO_BATCH = 8
 COMPUTE_SECONDS = 0.1
 """The sleep per micro-batch that stands for the computation on a GPU."""
 RENDEZVOUS = "last_call_timeout=2,keep_alive_interval=1,keep_alive_max_attempt=3"
-"""Short timeouts for torchrun. Its agents poll once per second, so shorter ones would exclude healthy nodes."""
-LIGHTHOUSE = "--min_replicas 1 --quorum_tick_ms 10 --join_timeout_ms 1000 --heartbeat_timeout_ms 500"
-"""Short timeouts for torchft. The join timeout exceeds a step, so that a new replica does not displace a busy one."""
+"""Short timeouts for torchrun.
+
+Its agents poll once per second, so shorter ones would exclude healthy nodes.
+"""
+LIGHTHOUSE = (
+    "--min_replicas 1 --quorum_tick_ms 10 --join_timeout_ms 1000 --heartbeat_timeout_ms 500"
+)
+"""Short timeouts for torchft.
+
+The join timeout exceeds a step, so that a new replica does not displace a busy one.
+"""
 
 
 def script_args(loop: str, steps: Path, trace: Trace) -> list[str]:
     """Return the arguments of the training script for one of its loops."""
-    batch = [f"--micro-batches={MICRO_BATCHES}", f"--micro-batch={MICRO_BATCH}", f"--compute-seconds={COMPUTE_SECONDS}"]
+    batch = [
+        f"--micro-batches={MICRO_BATCHES}",
+        f"--micro-batch={MICRO_BATCH}",
+        f"--compute-seconds={COMPUTE_SECONDS}",
+    ]
     return [loop, str(steps), f"--nodes={trace.nodes}", f"--mtbf={trace.mtbf}", *batch]
 
 
@@ -40,7 +52,15 @@ class SpotRing(Reknit):
         super().__init__(offspring, directory, "kill-node", trace.nodes)
         flags = ["--max-restarts", "1000000", "--checkpoint-dir", str(directory / "checkpoints")]
         args = script_args(self.loop, self.steps, trace)
-        self.job = Job(offspring, directory, SCRIPT, args, nodes=trace.nodes, ring=self.loop == "ring", flags=flags)
+        self.job = Job(
+            offspring,
+            directory,
+            SCRIPT,
+            args,
+            nodes=trace.nodes,
+            ring=self.loop == "ring",
+            flags=flags,
+        )
 
     @property
     def nodes(self) -> list[str]:
@@ -75,7 +95,10 @@ class SpotTorchft(Torchft):
     """torchft with short timeouts."""
 
     lighthouse = tuple(LIGHTHOUSE.split())
-    settings = f"lighthouse {LIGHTHOUSE}; short timeout for collectives; leaves between two steps on SIGTERM"
+    settings = (
+        f"lighthouse {LIGHTHOUSE}; short timeout for collectives; leaves between two steps on "
+        "SIGTERM"
+    )
 
     def __init__(self, offspring: ProcessTracker, directory: Path, trace: Trace) -> None:
         super().__init__(offspring, directory, "kill-worker", trace.nodes)

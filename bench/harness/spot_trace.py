@@ -1,4 +1,7 @@
-"""The spot-instance trace of the goodput benchmark, and the accounting of useful work. This module performs no I/O."""
+"""The spot-instance trace of the goodput benchmark, and the accounting of useful work.
+
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -38,23 +41,36 @@ class Trace:
 
     @property
     def mtbf(self) -> float:
-        """The mean time between preemptions without notice. Only these can lose the work since the last checkpoint."""
+        """The mean time between preemptions without notice.
+
+        Only these can lose the work since the last checkpoint.
+        """
         return self.seconds / sum(event.kind == "kill" for event in self.events)
 
     def actions(self) -> list[Event]:
         """Return the events and the kill that follows each notice, in chronological order."""
-        kills = [Event(e.at + self.notice_seconds, "kill", e.node) for e in self.events if e.kind == "notice"]
+        kills = [
+            Event(e.at + self.notice_seconds, "kill", e.node)
+            for e in self.events
+            if e.kind == "notice"
+        ]
         return sorted([*self.events, *kills], key=lambda event: event.at)
 
     def available(self, at: float) -> int:
-        """Return the number of nodes that exist at a time. A node exists until the end of its notice period."""
+        """Return the number of nodes that exist at a time.
+
+        A node exists until the end of its notice period.
+        """
         change = {"kill": -1, "notice": 0, "return": 1}
         return self.nodes + sum(change[action.kind] for action in self.actions() if action.at <= at)
 
     def capacity(self, until: float) -> float:
         """Return the seconds of failure-free training that the existing nodes could complete by a time."""
         times = [0.0, *(action.at for action in self.actions() if action.at < until), until]
-        return sum((end - start) * self.available(start) for start, end in itertools.pairwise(times)) / self.nodes
+        return (
+            sum((end - start) * self.available(start) for start, end in itertools.pairwise(times))
+            / self.nodes
+        )
 
 
 TRACE = Trace(
@@ -70,7 +86,10 @@ TRACE = Trace(
         Event(100.0, "return", 1),
     ),
 )
-"""A synthetic trace. Node 0 is never preempted, because torchrun cannot survive the loss of its rendezvous store."""
+"""A synthetic trace.
+
+Node 0 is never preempted, because torchrun cannot survive the loss of its rendezvous store.
+"""
 QUICK_TRACE = Trace(TRACE.nodes, 60.0, TRACE.notice_seconds, TRACE.events[:3])
 """The first half of `TRACE`, which has one event of each kind."""
 
@@ -88,8 +107,10 @@ class EventCost:
     """What one event cost a system until the next event, in seconds.
 
     Attributes:
-        stall_s: The time in which the whole job made no progress, including the time for repeated steps.
-        join_s: For a return, the time until all existing nodes were training. It is at most the time to the next event.
+        stall_s: The time in which the whole job made no progress, including the time for repeated
+            steps.
+        join_s: For a return, the time until all existing nodes were training. It is at most the
+            time to the next event.
     """
 
     kind: Kind
@@ -98,20 +119,31 @@ class EventCost:
 
 
 def useful_steps(records: Iterable[StepRecord]) -> list[UsefulStep]:
-    """Return each step once, in chronological order. Records of workers that were only syncing state are ignored."""
+    """Return each step once, in chronological order.
+
+    Records of workers that were only syncing state are ignored.
+    """
     by_step: dict[int, list[StepRecord]] = defaultdict(list)
     for record in records:
         if record.slots:
             by_step[record.step].append(record)
-    steps = [UsefulStep(min(r.time for r in same), len({r.worker for r in same})) for same in by_step.values()]
+    steps = [
+        UsefulStep(min(r.time for r in same), len({r.worker for r in same}))
+        for same in by_step.values()
+    ]
     return sorted(steps, key=lambda step: step.time)
 
 
 def progress(records: Sequence[StepRecord], since: float, until: float) -> int:
-    """Return the number of steps by which the model advanced. A rollback subtracts the steps that it discards."""
+    """Return the number of steps by which the model advanced.
+
+    A rollback subtracts the steps that it discards.
+    """
 
     def position(at: float) -> int:
-        return max(((r.time, r.step + 1) for r in records if r.slots and r.time <= at), default=(at, 0))[1]
+        return max(
+            ((r.time, r.step + 1) for r in records if r.slots and r.time <= at), default=(at, 0)
+        )[1]
 
     return position(until) - position(since)
 
@@ -128,23 +160,31 @@ def normal_step_seconds(steps: Sequence[UsefulStep], nodes: int) -> dict[int, fl
     for previous, step in itertools.pairwise(steps):
         durations[step.nodes].append(step.time - previous.time)
     with_all_nodes = statistics.median(durations[nodes])
-    # If a size lasted only for a step or two, its median includes a stall. Linear scaling is an upper bound.
-    return {size: min(statistics.median(each), with_all_nodes * nodes / size) for size, each in durations.items()}
+    # If a size lasted only for a step or two, its median includes a stall. Linear scaling is an
+    # upper bound.
+    return {
+        size: min(statistics.median(each), with_all_nodes * nodes / size)
+        for size, each in durations.items()
+    }
 
 
 def event_costs(steps: Sequence[UsefulStep], trace: Trace, start: float) -> list[EventCost]:
     """Return the cost of each event of a trace whose replay started at the wall-clock time `start`.
 
-    The stall is the time that useful steps of normal duration do not account for. It therefore excludes the capacity of
-    the missing nodes, which every system loses.
+    The stall is the time that useful steps of normal duration do not account for. It therefore
+    excludes the capacity of the missing nodes, which every system loses.
     """
     normal = normal_step_seconds(steps, trace.nodes)
     ends = [*(event.at for event in trace.events[1:]), trace.seconds]
     costs = []
     for event, end in zip(trace.events, ends, strict=True):
         since, until = start + event.at, start + end
-        productive = sum(max(0.0, min(s.time, until) - max(s.time - normal[s.nodes], since)) for s in steps[1:])
-        complete = (s.time for s in steps if since < s.time < until and s.nodes == trace.available(event.at))
+        productive = sum(
+            max(0.0, min(s.time, until) - max(s.time - normal[s.nodes], since)) for s in steps[1:]
+        )
+        complete = (
+            s.time for s in steps if since < s.time < until and s.nodes == trace.available(event.at)
+        )
         join = round(min(complete, default=until) - since, 3) if event.kind == "return" else None
         costs.append(EventCost(event.kind, round(max(0.0, until - since - productive), 3), join))
     return costs

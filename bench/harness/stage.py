@@ -48,7 +48,9 @@ class Stage:
             if world is None or world.status != "running" or len(world.members) != workers:
                 return None
             committed = self.log.of(StepsCommitted)
-            owners = {r.worker for r in committed[-1].ranges if r.end > r.first} if committed else set()
+            owners = (
+                {r.worker for r in committed[-1].ranges if r.end > r.first} if committed else set()
+            )
             return world if owners == {m.worker for m in world.members} else None
 
         return wait_for(f"{workers} training workers", check, WITHIN)
@@ -67,10 +69,17 @@ class Stage:
         return mark.pid
 
     def _part(self, name: str) -> ProcessId | None:
-        return next((mark for mark in self.job.processes() if mark.what == name and mark.alive), None)
+        return next(
+            (mark for mark in self.job.processes() if mark.what == name and mark.alive), None
+        )
 
-    def at_event(self, kind: type[E], predicate: Callable[[E], bool], then: Callable[[], None]) -> threading.Event:
-        """Call `then` once, as soon as a matching event is received. Returns a flag that is set afterward."""
+    def at_event(
+        self, kind: type[E], predicate: Callable[[E], bool], then: Callable[[], None]
+    ) -> threading.Event:
+        """Call `then` once, as soon as a matching event is received.
+
+        Returns a flag that is set afterward.
+        """
         done = threading.Event()
 
         def on_received(received: Received) -> None:
@@ -84,13 +93,18 @@ class Stage:
     def request_workers(self, workers: int) -> None:
         """Request a different number of workers.
 
-        The job ignores a request that repeats the previous one, even if a worker has been drained since. In that case,
-        this method first requests one worker fewer, which is not below the current count.
+        The job ignores a request that repeats the previous one, even if a worker has been drained
+        since. In that case, this method first requests one worker fewer, which is not below the
+        current count.
         """
         if workers == self._requested:
             targets_before = len(self.log.of(TargetsSet))
             self.bus.publish(NAME, JobScaled(workers=workers - 1))
-            wait_for("the reduced worker targets", lambda: len(self.log.of(TargetsSet)) > targets_before, WITHIN)
+            wait_for(
+                "the reduced worker targets",
+                lambda: len(self.log.of(TargetsSet)) > targets_before,
+                WITHIN,
+            )
         self._requested = workers
         self.bus.publish(NAME, JobScaled(workers=workers))
 

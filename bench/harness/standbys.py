@@ -1,4 +1,7 @@
-"""Tells when the standby processes of a reknit job are ready. Until then, their imports use CPU time."""
+"""Tells when the standby processes of a reknit job are ready.
+
+Until then, their imports use CPU time.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ def have_announced(log: Path) -> bool:
 
 
 def wait_until_ready(job: Job) -> None:
-    """Wait until the heartbeats of all nodes report ready standbys. Unlike the announcement, this works repeatedly.
+    """Wait until the heartbeats of all nodes report ready standbys.
+
+    Unlike the announcement, this works repeatedly.
 
     Raises:
         NotInTime: If the standbys do not become ready, for example because they are turned off.
@@ -39,4 +44,9 @@ def wait_until_ready(job: Job) -> None:
 
     with job.connected() as connection:
         connection.call(lambda bus: bus.subscribe_heartbeats(on_heartbeat, job=NAME))
-        wait_for("ready standbys", lambda: all(statuses.get(node) == "ready" for node in job.nodes), _READY_WITHIN, 0.1)
+        wait_for(
+            "ready standbys",
+            lambda: all(statuses.get(node) == "ready" for node in job.nodes),
+            _READY_WITHIN,
+            0.1,
+        )

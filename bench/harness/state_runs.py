@@ -1,9 +1,10 @@
 """Launches `workloads/state_workloads.py`, and measures its throughput with `State` against torchrun without it.
 
-The three contenders are reknit, torchrun, and a second torchrun that shows the noise. Each starts once. After the
-warmup, they take turns on the machine (in_turns.py). A pause lasts about one second, so reknit does not take it for a
-failure. `State` schedules its work by the clock, so the ranks get a clock that stands still during the pauses.
-Otherwise they would take three times as many snapshots per step as in a real job.
+The three contenders are reknit, torchrun, and a second torchrun that shows the noise. Each starts
+once. After the warmup, they take turns on the machine (in_turns.py). A pause lasts about one
+second, so reknit does not take it for a failure. `State` schedules its work by the clock, so the
+ranks get a clock that stands still during the pauses. Otherwise they would take three times as many
+snapshots per step as in a real job.
 """
 
 from __future__ import annotations
@@ -40,7 +41,12 @@ class Run:
     """One launch of a training script in its own directory."""
 
     def __init__(
-        self, offspring: ProcessTracker, directory: Path, launcher: list[str], ranks: int, *args: object
+        self,
+        offspring: ProcessTracker,
+        directory: Path,
+        launcher: list[str],
+        ranks: int,
+        *args: object,
     ) -> None:
         self.offspring, self.directory, self.ranks = offspring, directory, ranks
         directory.mkdir()
@@ -61,8 +67,14 @@ class Run:
         return self._log.read_text(errors="replace")
 
     def steps(self, rank: int) -> list[Record]:
-        """Return the steps that a rank has logged. Only new lines are parsed, so polling takes little CPU time."""
-        with contextlib.suppress(FileNotFoundError), (self.directory / f"steps-{rank}.jsonl").open("rb") as file:
+        """Return the steps that a rank has logged.
+
+        Only new lines are parsed, so polling takes little CPU time.
+        """
+        with (
+            contextlib.suppress(FileNotFoundError),
+            (self.directory / f"steps-{rank}.jsonl").open("rb") as file,
+        ):
             file.seek(self._offsets[rank])
             for line in file.read().split(b"\n")[:-1]:
                 self._offsets[rank] += len(line) + 1
@@ -72,7 +84,9 @@ class Run:
     def snapshots(self) -> list[int]:
         """Return the index of each step that directly follows a snapshot."""
         pairs = enumerate(itertools.pairwise(self.steps(0)), 1)
-        return [index for index, (before, after) in pairs if after["snapshots"] != before["snapshots"]]
+        return [
+            index for index, (before, after) in pairs if after["snapshots"] != before["snapshots"]
+        ]
 
     def check_running(self) -> None:
         """End the benchmark if the launcher has exited."""
@@ -99,17 +113,28 @@ class Run:
         """Wait for the end of the run, and return each rank's result."""
         if self.process.wait(TIMEOUT):
             raise SystemExit(f"the run failed:\n{self.output()[-4000:]}")
-        return [json.loads((self.directory / f"result-{rank}.json").read_text()) for rank in range(self.ranks)]
+        return [
+            json.loads((self.directory / f"result-{rank}.json").read_text())
+            for rank in range(self.ranks)
+        ]
 
 
-def blocked_share(run: Run, first: int, last: int, clock: Callable[[float], float] = float) -> float:
+def blocked_share(
+    run: Run, first: int, last: int, clock: Callable[[float], float] = float
+) -> float:
     """Return the share of the time between steps, from the step with the index `first` to that with the index `last`.
 
-    The time counts from the moment at which the slowest rank ends a step until the slowest rank starts the next one.
+    The time counts from the moment at which the slowest rank ends a step until the slowest rank
+    starts the next one.
     """
     run.wait_until(lambda: all(len(run.steps(rank)) > last for rank in range(run.ranks)))
-    steps = list(zip(*(run.steps(rank)[first : last + 1] for rank in range(run.ranks)), strict=True))
-    gaps = [[clock(max(record["between"][side] for record in step)) for side in (0, 1)] for step in steps[1:]]
+    steps = list(
+        zip(*(run.steps(rank)[first : last + 1] for rank in range(run.ranks)), strict=True)
+    )
+    gaps = [
+        [clock(max(record["between"][side] for record in step)) for side in (0, 1)]
+        for step in steps[1:]
+    ]
     seconds = clock(steps[-1][0]["time"]) - clock(steps[0][0]["time"])
     return round(sum(end - start for start, end in gaps) / seconds, 4)
 
@@ -129,10 +154,13 @@ def measure_throughput(script: str) -> dict[str, Any]:
 
         def start(name: str, launcher: list[str], mode: str) -> Run:
             offspring = stack.enter_context(ProcessTracker())
-            return Run(offspring, Path(path, name), launcher, THROUGHPUT_RANKS, script, mode, ENDLESS)
+            return Run(
+                offspring, Path(path, name), launcher, THROUGHPUT_RANKS, script, mode, ENDLESS
+            )
 
         peers = [start(name, TORCHRUN, "peer") for name in ("torchrun", "noise")]
-        for peer in peers:  # They wait after their own warmup, so that they do not slow down the first snapshots.
+        # They wait after their own warmup, so that they do not slow down the first snapshots.
+        for peer in peers:
             peer.wait_until((peer.directory / "waiting").exists, 0.2)
         run = start("reknit", REKNIT, "default")
         first = run.warm_up()
@@ -146,12 +174,20 @@ def measure_throughput(script: str) -> dict[str, Any]:
                 one.check_running()
             steps = run.steps(0)
             if steps[-1]["attempt"]:
-                raise SystemExit(f"reknit restarted the ranks during the measurement:\n{run.output()[-4000:]}")
-            taken = [(index, ours.own_time(steps[index]["time"])) for index in run.snapshots() if index >= first]
+                raise SystemExit(
+                    f"reknit restarted the ranks during the measurement:\n{run.output()[-4000:]}"
+                )
+            taken = [
+                (index, ours.own_time(steps[index]["time"]))
+                for index in run.snapshots()
+                if index >= first
+            ]
             boundaries[:] = round_boundaries(taken)
 
         runs = (run, *peers)
-        ours, theirs, noise = (ClockedContender(one.offspring, ended, directory=one.directory) for one in runs)
+        ours, theirs, noise = (
+            ClockedContender(one.offspring, ended, directory=one.directory) for one in runs
+        )
         for peer in peers:
             (peer.directory / "waiting").unlink()
         take_turns([ours, theirs, noise], TIMEOUT, TURN_SECONDS, between_turns=update)
@@ -166,10 +202,15 @@ def measure_throughput(script: str) -> dict[str, Any]:
             "throughput_vs_torchrun": round(statistics.median(a / b for a, b, _ in rounds), 3),
             "torchrun_vs_torchrun": round(statistics.median(c / b for _, b, c in rounds), 3),
             "steps_per_second": [
-                {name: round(speed, 3) for name, speed in zip(("reknit", "torchrun", "noise"), one, strict=True)}
+                {
+                    name: round(speed, 3)
+                    for name, speed in zip(("reknit", "torchrun", "noise"), one, strict=True)
+                }
                 for one in rounds
             ],
-            "snapshot_interval_s": round((ours.own_time(times[-1]) - ours.own_time(times[0])) / snapshots, 2),
+            "snapshot_interval_s": round(
+                (ours.own_time(times[-1]) - ours.own_time(times[0])) / snapshots, 2
+            ),
             "overhead": blocked_share(run, first, boundaries[-1], ours.own_time),
             "snapshots": snapshots,
             "warmup": WARMUP,

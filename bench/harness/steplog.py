@@ -1,7 +1,7 @@
 """Reads the step logs that benchmark workers write, and computes recovery metrics from them.
 
-A worker logs a step when it has committed it, that is, when the reduced gradient is complete and has been applied. Only
-`Reader` performs I/O.
+A worker logs a step when it has committed it, that is, when the reduced gradient is complete and
+has been applied. Only `Reader` performs I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ class StepRecord:
     """The record of one step that one process has completed.
 
     Attributes:
-        generation: The generation (reknit) or restart count (torchrun) in which the step was completed.
+        generation: The generation (reknit) or restart count (torchrun) in which the step was
+            completed.
         time: The wall-clock time of the completion, in seconds.
         slots: The number of micro-batches that this process computed; 0 while it is only syncing.
     """
@@ -49,7 +50,10 @@ class Reader:
         self.done: list[StepRecord] = []
 
     def look(self) -> list[StepRecord]:
-        """Read new records, and return all records so far. Records of different processes are not ordered."""
+        """Read new records, and return all records so far.
+
+        Records of different processes are not ordered.
+        """
         for file in self._directory.glob("*.jsonl"):
             with file.open("rb") as lines:
                 lines.seek(self._offsets.get(file, 0))
@@ -57,7 +61,11 @@ class Reader:
             whole = text.rpartition(b"\n")[0]
             if whole:
                 self._offsets[file] = self._offsets.get(file, 0) + len(whole) + 1
-                self.done += [done for line in whole.decode().splitlines() if (done := parse(line)) is not None]
+                self.done += [
+                    done
+                    for line in whole.decode().splitlines()
+                    if (done := parse(line)) is not None
+                ]
         return self.done
 
     def forget(self, before: float) -> None:
@@ -79,12 +87,20 @@ def whole(done: Iterable[StepRecord], alive: Collection[int], workers: int, sinc
     """Return whether exactly `workers` running processes contributed to a step of one generation after `since`."""
     last = [record for pid, record in latest_steps(done).items() if pid in alive]
     together = len({record.generation for record in last}) == 1
-    return len(last) == workers and together and all(record.slots > 0 and record.time > since for record in last)
+    return (
+        len(last) == workers
+        and together
+        and all(record.slots > 0 and record.time > since for record in last)
+    )
 
 
 def whole_at(done: Sequence[StepRecord], alive: Collection[int], since: float) -> float:
     """Return the time by which all running processes had contributed to a step of the latest generation."""
-    newer = [record for record in done if record.pid in alive and record.time > since and record.slots > 0]
+    newer = [
+        record
+        for record in done
+        if record.pid in alive and record.time > since and record.slots > 0
+    ]
     generation = max(record.generation for record in newer)
     firsts: dict[int, float] = {}
     for record in newer:
@@ -93,32 +109,51 @@ def whole_at(done: Sequence[StepRecord], alive: Collection[int], since: float) -
     return max(firsts.values())
 
 
-def recovery_time(done: Sequence[StepRecord], survivors: Collection[int], killed_at: float) -> float | None:
+def recovery_time(
+    done: Sequence[StepRecord], survivors: Collection[int], killed_at: float
+) -> float | None:
     """Return the time by which all survivors had completed a step of a newer generation, or None if one has not."""
     before = max(
-        (record.generation for record in done if record.pid in survivors and record.time <= killed_at), default=0
+        (
+            record.generation
+            for record in done
+            if record.pid in survivors and record.time <= killed_at
+        ),
+        default=0,
     )
     firsts = []
     for pid in survivors:
-        times = [o.time for o in done if o.pid == pid and o.time > killed_at and o.generation > before]
+        times = [
+            o.time for o in done if o.pid == pid and o.time > killed_at and o.generation > before
+        ]
         if not times:
             return None
         firsts.append(min(times))
     return max(firsts, default=None)
 
 
-def restarted_at(done: Sequence[StepRecord], before: Collection[int], killed_at: float) -> float | None:
+def restarted_at(
+    done: Sequence[StepRecord], before: Collection[int], killed_at: float
+) -> float | None:
     """Return the time at which a process started after the kill first completed a step, or None if none has."""
-    return min((record.time for record in done if record.pid not in before and record.time > killed_at), default=None)
+    return min(
+        (record.time for record in done if record.pid not in before and record.time > killed_at),
+        default=None,
+    )
 
 
-def steps_lost(done: Sequence[StepRecord], survivors: Collection[int], killed_at: float, until: float) -> int:
+def steps_lost(
+    done: Sequence[StepRecord], survivors: Collection[int], killed_at: float, until: float
+) -> int:
     """Count the steps that a survivor had completed before the kill and that were repeated after it.
 
-    A step is repeated if a new process computes it, or a process that had already completed it. A survivor that
-    finishes a step which other workers completed just before the kill does not repeat it.
+    A step is repeated if a new process computes it, or a process that had already completed it. A
+    survivor that finishes a step which other workers completed just before the kill does not repeat
+    it.
     """
-    completed = {record.step for record in done if record.pid in survivors and record.time <= killed_at}
+    completed = {
+        record.step for record in done if record.pid in survivors and record.time <= killed_at
+    }
     by = {(record.pid, record.step) for record in done if record.time <= killed_at}
     old = {record.pid for record in done if record.time <= killed_at}
     again = {
@@ -140,16 +175,22 @@ def active_at(done: Iterable[StepRecord], pid: int, after: int = -1) -> float | 
         after: Only generations later than this one count.
     """
     return min(
-        (record.time for record in done if record.pid == pid and record.slots > 0 and record.generation > after),
+        (
+            record.time
+            for record in done
+            if record.pid == pid and record.slots > 0 and record.generation > after
+        ),
         default=None,
     )
 
 
-def longest_gap(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float) -> float:
+def longest_gap(
+    done: Sequence[StepRecord], pids: Collection[int], since: float, until: float
+) -> float:
     """Return the longest pause in seconds between two steps of any of these processes in a time window.
 
-    A pause that ends in the window counts in full, even if it started before `since`. A pause that is still ongoing at
-    `until` counts up to that time.
+    A pause that ends in the window counts in full, even if it started before `since`. A pause that
+    is still ongoing at `until` counts up to that time.
     """
     longest = 0.0
     for times in _times(done, pids):
@@ -159,7 +200,9 @@ def longest_gap(done: Sequence[StepRecord], pids: Collection[int], since: float,
     return longest
 
 
-def excess_gap(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float, normal: float) -> float:
+def excess_gap(
+    done: Sequence[StepRecord], pids: Collection[int], since: float, until: float, normal: float
+) -> float:
     """Return how many seconds the longest pause in a time window exceeds a normal step, or 0 if it does not."""
     return max(0.0, longest_gap(done, pids, since, until) - normal)
 
@@ -172,10 +215,14 @@ def gaps_over(
     return sorted((b, b - a) for a, b in pairs if since < b <= until and b - a > seconds)
 
 
-def step_seconds(done: Sequence[StepRecord], pids: Collection[int], since: float, until: float) -> float | None:
+def step_seconds(
+    done: Sequence[StepRecord], pids: Collection[int], since: float, until: float
+) -> float | None:
     """Return the median step time of these processes in a time window, or None if there are too few steps."""
     took = [
-        b - a for times in _times(done, pids) for a, b in itertools.pairwise(t for t in times if since <= t <= until)
+        b - a
+        for times in _times(done, pids)
+        for a, b in itertools.pairwise(t for t in times if since <= t <= until)
     ]
     return statistics.median(took) if took else None
 

@@ -8,12 +8,20 @@ from pathlib import Path
 from harness import peer_environments
 from harness.system_torchrun import Torchrun
 
-FLAGS = ("--monitor-interval=0.1", "--ft-gpu-memory-reclaim-timeout=0", "--ft-enable-nic-healthcheck=false")
-"""The launcher polls its ranks as often as torchrun does, and skips the optional checks of GPUs and InfiniBand."""
+FLAGS = (
+    "--monitor-interval=0.1",
+    "--ft-gpu-memory-reclaim-timeout=0",
+    "--ft-enable-nic-healthcheck=false",
+)
+"""The launcher polls its ranks as often as torchrun does, and skips the optional checks of GPUs and
+InfiniBand.
+"""
 
 
 class FtLauncher(Torchrun):
-    """ft_launcher on one node. Only the launcher runs in its own environment, so the ranks equal those of torchrun.
+    """ft_launcher on one node.
+
+    Only the launcher runs in its own environment, so the ranks equal those of torchrun.
 
     Freezes are not measured, because ft_launcher detects them only if the script sends heartbeats.
     """
@@ -26,4 +34,11 @@ class FtLauncher(Torchrun):
 
     def launcher_command(self) -> list[str]:
         """Return the command that starts ft_launcher."""
-        return ["env", f"PYTHON_EXEC={sys.executable}", str(self.python), "-m", self.environment.module, *FLAGS]
+        return [
+            "env",
+            f"PYTHON_EXEC={sys.executable}",
+            str(self.python),
+            "-m",
+            self.environment.module,
+            *FLAGS,
+        ]

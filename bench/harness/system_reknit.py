@@ -35,18 +35,23 @@ BY_NODE = ("kill-node", "silent-host", "drain")
 FAULTS_PER_WORKER = 3
 """Kills per worker before a new run is started.
 
-Consecutive kills of one worker have a restart backoff of 0, 0.5 and 1 s. Further kills would measure the growing
-backoff instead of the recovery.
+Consecutive kills of one worker have a restart backoff of 0, 0.5 and 1 s. Further kills would
+measure the growing backoff instead of the recovery.
 """
 GONE_WITHIN = 60.0
 
 
 class Reknit(Processes):
-    """`reknit run` in ring mode. For node faults, each node has its own launcher and `reknit up` runs the broker."""
+    """`reknit run` in ring mode.
+
+    For node faults, each node has its own launcher and `reknit up` runs the broker.
+    """
 
     within = 60.0
 
-    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+    def __init__(
+        self, offspring: ProcessTracker, directory: Path, event: str, workers: int
+    ) -> None:
         super().__init__(offspring, directory)
         self.event = event
         by_node = event in BY_NODE
@@ -70,7 +75,11 @@ class Reknit(Processes):
 
     def victims(self) -> dict[str, set[int]]:
         """Return the workers, or for node faults the nodes, with their worker PIDs."""
-        return {node: self.on_node(node) for node in self.job.nodes} if self.event in BY_NODE else self.workers()
+        return (
+            {node: self.on_node(node) for node in self.job.nodes}
+            if self.event in BY_NODE
+            else self.workers()
+        )
 
     def inject(self, victim: str) -> float:
         """Inject the fault into a worker or node, and return the wall-clock time just before that."""
@@ -94,15 +103,23 @@ class Reknit(Processes):
         return recovery_time(self.reader.look(), survivors, at)
 
     def restore(self, victim: str) -> None:
-        """Resume a frozen worker, or replace a lost node. The agent itself replaces a killed worker."""
+        """Resume a frozen worker, or replace a lost node.
+
+        The agent itself replaces a killed worker.
+        """
         if self.event == "freeze":
             for pid in self._frozen:
-                with contextlib.suppress(ProcessLookupError):  # The agent may have replaced the worker.
+                # The agent may have replaced the worker.
+                with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGCONT)
         if self.event not in BY_NODE:
             return
         if self.event == "drain":
-            wait_for("the exit of the drained node", lambda: self.job.launchers[victim].poll() is not None, GONE_WITHIN)
+            wait_for(
+                "the exit of the drained node",
+                lambda: self.job.launchers[victim].poll() is not None,
+                GONE_WITHIN,
+            )
         if self.event == "silent-host":
             assert self._hosts is not None
             self.job.kill_node(victim)
@@ -137,7 +154,10 @@ class Importing(Reknit):
 
 
 class Restarted(Reknit):
-    """`reknit run` in restart mode, with the same script as torchrun. `args` are further arguments of the script."""
+    """`reknit run` in restart mode, with the same script as torchrun.
+
+    `args` are further arguments of the script.
+    """
 
     events = ("kill-worker",)
     settings = "defaults, but --max-restarts 1000000; saved every 20 steps"
@@ -181,7 +201,14 @@ def stages(log: Sequence[Received], at: float) -> dict[str, float]:
     for received in (r for r in log if r.time > at):
         event, seconds = received.event, round(received.time - at, 4)
         match event:
-            case RingBroken() | WorkerDying() | WorkerExited() | WorkerUnreachable() | WorkerStuck() | AgentLeft():
+            case (
+                RingBroken()
+                | WorkerDying()
+                | WorkerExited()
+                | WorkerUnreachable()
+                | WorkerStuck()
+                | AgentLeft()
+            ):
                 found.setdefault("evidence", seconds)
             case WorldChanged() if event.removed and "world" not in found:
                 found["world"], generation = seconds, event.generation

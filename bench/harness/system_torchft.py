@@ -15,24 +15,44 @@ from harness.shock import FaultResult
 from harness.steplog import recovery_time
 
 README = ("--min_replicas", "1", "--quorum_tick_ms", "100", "--join_timeout_ms", "10000")
-"""The lighthouse settings from torchft's README. By default, a replica is declared dead after 5 s without heartbeats.
+"""The lighthouse settings from torchft's README.
+
+By default, a replica is declared dead after 5 s without heartbeats.
 """
-TUNED = ("--min_replicas", "1", "--quorum_tick_ms", "10", "--join_timeout_ms", "100", "--heartbeat_timeout_ms", "500")
+TUNED = (
+    "--min_replicas",
+    "1",
+    "--quorum_tick_ms",
+    "10",
+    "--join_timeout_ms",
+    "100",
+    "--heartbeat_timeout_ms",
+    "500",
+)
 
 
 class Torchft(Processes):
-    """torchft with the settings from its README. The benchmark itself restarts replicas that died."""
+    """torchft with the settings from its README.
+
+    The benchmark itself restarts replicas that died.
+    """
 
     within = 90.0
-    """The survivors occasionally wait for the 60 s timeout of a collective with the dead replica."""
+    """The survivors occasionally wait for the 60 s timeout of a collective with the dead
+    replica.
+    """
     faults_per_run = 0
     events = ("kill-worker", "freeze")
     lighthouse: tuple[str, ...] = README
-    settings = f"lighthouse {' '.join(README)}; manager.allreduce of one flat gradient, no DDP wrapper"
+    settings = (
+        f"lighthouse {' '.join(README)}; manager.allreduce of one flat gradient, no DDP wrapper"
+    )
     environment = peer_environments.TORCHFT
     python: Path
 
-    def __init__(self, offspring: ProcessTracker, directory: Path, event: str, workers: int) -> None:
+    def __init__(
+        self, offspring: ProcessTracker, directory: Path, event: str, workers: int
+    ) -> None:
         super().__init__(offspring, directory)
         self.event = event
         self.nodes = [f"replica{i}" for i in range(workers)]
@@ -43,7 +63,11 @@ class Torchft(Processes):
 
     def start(self) -> None:
         """Start the lighthouse and all replicas."""
-        command = [str(self.python.parent / "torchft_lighthouse"), "--bind", f"127.0.0.1:{self._port}"]
+        command = [
+            str(self.python.parent / "torchft_lighthouse"),
+            "--bind",
+            f"127.0.0.1:{self._port}",
+        ]
         self._run("lighthouse", [*command, *self.lighthouse])
         for name in self.nodes:
             self.restore(name)
@@ -67,7 +91,9 @@ class Torchft(Processes):
 
     def _run(self, tag: str, command: list[str]) -> subprocess.Popen[bytes]:
         env = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{self._port}", "OMP_NUM_THREADS": "1"}
-        return self.offspring.start(command, tag=tag, log=self.directory / "printed.log", env=env, cwd=self.directory)
+        return self.offspring.start(
+            command, tag=tag, log=self.directory / "printed.log", env=env, cwd=self.directory
+        )
 
     def recovered_at(self, _before: set[int], survivors: set[int], at: float) -> float | None:
         """Return the time by which all survivors had committed a step in a newer quorum."""
@@ -86,4 +112,6 @@ class TunedTorchft(Torchft):
     """torchft with short lighthouse timeouts."""
 
     lighthouse = TUNED
-    settings = f"lighthouse {' '.join(TUNED)}; manager.allreduce of one flat gradient, no DDP wrapper"
+    settings = (
+        f"lighthouse {' '.join(TUNED)}; manager.allreduce of one flat gradient, no DDP wrapper"
+    )

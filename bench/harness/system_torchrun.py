@@ -15,14 +15,17 @@ from harness.processes import Processes
 from harness.shock import FaultResult
 from harness.steplog import restarted_at
 
-SETTINGS = "defaults, but --max-restarts 1000000 and TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1; saved every 20 steps"
+SETTINGS = (
+    "defaults, but --max-restarts 1000000 and TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1; saved every "
+    "20 steps"
+)
 
 
 class Torchrun(Processes):
     """torchrun with its default settings, except for two.
 
-    The number of restarts is unlimited. In addition, the rendezvous store is not shared with the workers. torch 2.13
-    shares it by default, which makes half of all restarts over gloo hang.
+    The number of restarts is unlimited. In addition, the rendezvous store is not shared with the
+    workers. torch 2.13 shares it by default, which makes half of all restarts over gloo hang.
     """
 
     within = 180.0
@@ -49,7 +52,8 @@ class Torchrun(Processes):
         self._env = env or {}
         self.event = event
         if event == "freeze":
-            self.within = 60.0  # The freeze is not detected, because the collective's timeout is 30 minutes.
+            # The freeze is not detected, because the collective's timeout is 30 minutes.
+            self.within = 60.0
         self.nodes = [f"n{i}" for i in range(workers if event == "kill-node" else 1)]
         self.launchers: dict[str, subprocess.Popen[bytes]] = {}
         self._each = workers // len(self.nodes)
@@ -63,7 +67,10 @@ class Torchrun(Processes):
             self._start_node(node)
 
     def victims(self) -> dict[str, set[int]]:
-        """Return the workers or nodes to target. The first node is excluded, because the job needs its store."""
+        """Return the workers or nodes to target.
+
+        The first node is excluded, because the job needs its store.
+        """
         if self.event != "kill-node":
             return self.workers()
         return {node: self.on_node(node) for node in self.nodes[1:]}
@@ -87,17 +94,29 @@ class Torchrun(Processes):
         command = [*self.launcher_command(), "--nproc-per-node", str(self._each)]
         command += ["--max-restarts", "1000000"]
         if len(self.nodes) > 1:
-            command += ["--nnodes", f"1:{len(self.nodes)}", "--rdzv-backend", "c10d", "--rdzv-id", "bench"]
+            command += [
+                "--nnodes",
+                f"1:{len(self.nodes)}",
+                "--rdzv-backend",
+                "c10d",
+                "--rdzv-id",
+                "bench",
+            ]
             command += ["--rdzv-endpoint", f"127.0.0.1:{self._port}"]
             # All nodes share one address, so the fastest one would otherwise host the store.
             is_host = f"is_host={node == self.nodes[0]}"
-            command += ["--rdzv-conf", f"{is_host},{self.rendezvous}" if self.rendezvous else is_host]
+            command += [
+                "--rdzv-conf",
+                f"{is_host},{self.rendezvous}" if self.rendezvous else is_host,
+            ]
         else:
             command += ["--standalone"]
         env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1", **self._env}
         command += [str(SCRIPTS / self.script), *self.script_args]
         log = self.directory / "printed.log"
-        self.launchers[node] = self.offspring.start(command, tag=node, log=log, env=env, cwd=self.directory)
+        self.launchers[node] = self.offspring.start(
+            command, tag=node, log=log, env=env, cwd=self.directory
+        )
 
     def recovered_at(self, before: set[int], _survivors: set[int], at: float) -> float | None:
         """Return the time at which a restarted process first completed a step."""

@@ -1,4 +1,7 @@
-"""The training script of `bench/audit.py`. One worker can simulate a fault, and the step times are recorded."""
+"""The training script of `bench/audit.py`.
+
+One worker can simulate a fault, and the step times are recorded.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ class Files(Dataset[tuple[Tensor, Tensor]]):
     def __init__(self, directory: Path, count: int, *, swapped: bool) -> None:
         self.paths = [directory / f"{number:05}.pt" for number in range(count)]
         if swapped:
-            self.paths[count // 3], self.paths[count // 2] = self.paths[count // 2], self.paths[count // 3]
+            self.paths[count // 3], self.paths[count // 2] = (
+                self.paths[count // 2],
+                self.paths[count // 3],
+            )
 
     def __len__(self) -> int:
         return len(self.paths)
@@ -39,7 +45,9 @@ def break_products(model: nn.Module) -> None:
         wrong.view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 12)
         return out + (wrong - out.detach())
 
-    next(layer for layer in model.modules() if isinstance(layer, nn.Linear)).register_forward_hook(flip)
+    next(layer for layer in model.modules() if isinstance(layer, nn.Linear)).register_forward_hook(
+        flip
+    )
 
 
 def main() -> None:
@@ -47,9 +55,14 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--fault", choices=["none", "product", "files"], default="none")
     parser.add_argument("--worker", default="n0-1", help="ID of the faulty worker")
-    parser.add_argument("--from-step", type=int, default=0, help="first step with a corrupted matrix product")
     parser.add_argument(
-        "--files", type=int, default=0, help="number of samples to read from files; 0 uses an in-memory dataset"
+        "--from-step", type=int, default=0, help="first step with a corrupted matrix product"
+    )
+    parser.add_argument(
+        "--files",
+        type=int,
+        default=0,
+        help="number of samples to read from files; 0 uses an in-memory dataset",
     )
     parser.add_argument("--slots", type=int, default=4)
     parser.add_argument("--steps", type=int, default=400)
@@ -63,8 +76,12 @@ def main() -> None:
     with reknit.join(state) as ring:
         faulty = ring.id == args.worker
         if args.files:
-            data = Files(args.directory / "samples", args.files, swapped=faulty and args.fault == "files")
-        for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
+            data = Files(
+                args.directory / "samples", args.files, swapped=faulty and args.fault == "files"
+            )
+        for step in ring.steps(
+            data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000
+        ):
             if faulty and args.fault == "product" and step.index == args.from_step:
                 break_products(model)
             for x, y in step:

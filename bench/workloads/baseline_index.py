@@ -1,7 +1,7 @@
 """Prints the CPU seconds that rank 0 of version 0.3.0, which must be on PYTHONPATH, spends on a checkpoint's index.
 
-Standard input has the header and the description of each rank's part. The result is a lower bound for the whole commit,
-which also checked every file.
+Standard input has the header and the description of each rank's part. The result is a lower bound
+for the whole commit, which also checked every file.
 """
 
 from __future__ import annotations
@@ -18,15 +18,21 @@ def main() -> None:
     layouts = importlib.import_module("reknit.checkpoint.tensor_layout")
     ranks = old.msgpack_codec.decode(sys.stdin.buffer.read(), list[tuple[Any, bytes]])
     parts = [old.msgpack_codec.typed(header, old.Part) for header, _ in ranks]
-    gathered = [old.msgpack_codec.encode({rank: description}) for rank, (_, description) in enumerate(ranks)]
+    gathered = [
+        old.msgpack_codec.encode({rank: description}) for rank, (_, description) in enumerate(ranks)
+    ]
 
     def encode_index(snapshot: Any, *_: object) -> None:
         layouts.Index(layout=snapshot.layout, chunk_bytes=old.CHUNK_BYTES).encode()
 
-    checkpoints = SimpleNamespace(_writer=SimpleNamespace(write=encode_index), _results=SimpleNamespace(put=sys.exit))
+    checkpoints = SimpleNamespace(
+        _writer=SimpleNamespace(write=encode_index), _results=SimpleNamespace(put=sys.exit)
+    )
     started = time.process_time()
     plan = old.ChunkPlan(parts, old.CHUNK_BYTES)
-    old.Checkpoints._write_index(checkpoints, old.Snapshot(1, 0, 0, None, memoryview(b"")), "c", gathered, plan)  # noqa: SLF001
+    old.Checkpoints._write_index(
+        checkpoints, old.Snapshot(1, 0, 0, None, memoryview(b"")), "c", gathered, plan
+    )  # noqa: SLF001
     print(time.process_time() - started)
 
 

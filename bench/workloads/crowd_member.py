@@ -1,16 +1,17 @@
 """Simulates many workers and agents in one process, each with its own broker connection.
 
-Run as `python crowd_member.py '<json>'`, with the keys `host`, `port`, `user`, `password`, `job`, `names` (agents are
-written as `@node`), `nodes` (the workers of each node) and `beat` (the heartbeat interval in seconds). The members
-subscribe to the same subjects as real ones. The process exchanges JSON lines with its parent:
+Run as `python crowd_member.py '<json>'`, with the keys `host`, `port`, `user`, `password`, `job`,
+`names` (agents are written as `@node`), `nodes` (the workers of each node) and `beat` (the
+heartbeat interval in seconds). The members subscribe to the same subjects as real ones. The process
+exchanges JSON lines with its parent:
 
     out  {"connected": {name: client id}}
     in   {"generation": 3}              Report this generation in all further heartbeats.
     in   {"end": "n7-3"}                Close this worker's connection, as if it had died.
     out  {"seq": 812, "at": [...]}      All members have received a `world.changed`, at these monotonic times.
 
-This file implements a minimal NATS client, because the client library would take ten times as much CPU time away from
-the broker and the services being measured.
+This file implements a minimal NATS client, because the client library would take ten times as much
+CPU time away from the broker and the services being measured.
 """
 
 from __future__ import annotations
@@ -24,7 +25,14 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit._utils import msgpack_codec
-from reknit.events import Heartbeat, NodeHeartbeat, WorkerHeartbeat, WorldChanged, heartbeats, kind_of
+from reknit.events import (
+    Heartbeat,
+    NodeHeartbeat,
+    WorkerHeartbeat,
+    WorldChanged,
+    heartbeats,
+    kind_of,
+)
 from reknit.events.subjects import LIVE, ROOT, heartbeat_subject
 
 TURNS = 50
@@ -73,7 +81,10 @@ class Client(asyncio.Protocol):
         self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Parse protocol lines and skip message bodies. Record when the last byte of a membership event arrives."""
+        """Parse protocol lines and skip message bodies.
+
+        Record when the last byte of a membership event arrives.
+        """
         while data:
             if self._left:
                 took = min(self._left, len(data))
@@ -179,7 +190,9 @@ class SimulatedMembers:
         while True:
             members = sum(map(len, self._nodes.values())) if self._generation else 0
             for number, name in enumerate(self._names):
-                heartbeat_stride = 1 if name.startswith("@") else heartbeats.heartbeat_stride(members)
+                heartbeat_stride = (
+                    1 if name.startswith("@") else heartbeats.heartbeat_stride(members)
+                )
                 if (
                     number % TURNS == turn
                     and name in self.clients
@@ -187,7 +200,9 @@ class SimulatedMembers:
                 ):
                     data = msgpack_codec.encode(self._heartbeat(name))
                     subject = heartbeat_subject(self.job, name.removeprefix("@"))
-                    self.clients[name].send(f"PUB {subject} {len(data)}\r\n".encode() + data + b"\r\n")
+                    self.clients[name].send(
+                        f"PUB {subject} {len(data)}\r\n".encode() + data + b"\r\n"
+                    )
             turn = (turn + 1) % TURNS
             rounds += turn == 0
             due += self._every / TURNS

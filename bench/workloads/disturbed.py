@@ -1,7 +1,7 @@
 """The training script of bench/disturbances.py: a tiny DDP job that sleeps for most of each step.
 
-Under reknit, it uses `reknit.State`. Under torchrun, it does not import reknit, and saves its own checkpoints. Files in
-the directory `triggers` make it misbehave.
+Under reknit, it uses `reknit.State`. Under torchrun, it does not import reknit, and saves its own
+checkpoints. Files in the directory `triggers` make it misbehave.
 """
 
 from __future__ import annotations
@@ -22,9 +22,16 @@ STEP_SECONDS = 0.2
 
 
 def steps_with_checkpoints(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, ballast: torch.Tensor, directory: Path, save_every: int
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    ballast: torch.Tensor,
+    directory: Path,
+    save_every: int,
 ) -> Iterator[int]:
-    """Load the latest checkpoint, and yield the remaining steps. Rank 0 saves between them, with an atomic rename."""
+    """Load the latest checkpoint, and yield the remaining steps.
+
+    Rank 0 saves between them, with an atomic rename.
+    """
     first = 0
     if checkpoints := [file for file in directory.iterdir() if file.suffix == ".pt"]:
         saved = torch.load(max(checkpoints))
@@ -34,12 +41,18 @@ def steps_with_checkpoints(
     for step in range(first, STEPS):
         is_due = step > first and step % save_every == 0
         if is_due and dist.get_rank() == 0:
-            state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "ballast": ballast, "step": step}
+            state = {
+                "model": model.state_dict(),
+                "optimizer": optimizer.state_dict(),
+                "ballast": ballast,
+                "step": step,
+            }
             draft = directory / f"step-{step:08d}.tmp"
             try:
                 torch.save(state, draft)
                 draft.replace(draft.with_suffix(".pt"))
-            except (OSError, RuntimeError) as error:  # A script that crashed here would be too easy to beat.
+            except (OSError, RuntimeError) as error:
+                # A script that crashed here would be too easy to beat.
                 print(f"failed to save step {step}: {error}", flush=True)
         yield step
 
@@ -85,7 +98,15 @@ def main(args: argparse.Namespace) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("directory", type=Path)
-    parser.add_argument("--ballast-bytes", type=int, required=True, help="the size of an extra tensor in the state")
-    parser.add_argument("--save-to", type=Path, help="save checkpoints in this directory instead of using reknit.State")
-    parser.add_argument("--save-every", type=int, help="the number of steps between those checkpoints")
+    parser.add_argument(
+        "--ballast-bytes", type=int, required=True, help="the size of an extra tensor in the state"
+    )
+    parser.add_argument(
+        "--save-to",
+        type=Path,
+        help="save checkpoints in this directory instead of using reknit.State",
+    )
+    parser.add_argument(
+        "--save-every", type=int, help="the number of steps between those checkpoints"
+    )
     main(parser.parse_args())

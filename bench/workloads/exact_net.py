@@ -1,7 +1,8 @@
 """The training script of `bench/exact.py`, with dropout, batch norm, Adam and a short last batch.
 
-At the end, each worker writes the SHA-256 of its final state to a file. Until the file `go` exists, each micro-batch
-sleeps (longer in the last epoch), which leaves time to inject faults and does not affect the results.
+At the end, each worker writes the SHA-256 of its final state to a file. Until the file `go` exists,
+each micro-batch sleeps (longer in the last epoch), which leaves time to inject faults and does not
+affect the results.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from torch.utils.data import TensorDataset
 import reknit
 
 SAMPLES = 997
-"""Dataset size. With 6 slots of 8 samples, an epoch has 20 full steps and one step of 37 samples."""
+"""Dataset size.
+
+With 6 slots of 8 samples, an epoch has 20 full steps and one step of 37 samples.
+"""
 SLOTS = 6
 MICRO_BATCH = 8
 LAST = 0.25
@@ -59,7 +63,10 @@ def sha256(*states: dict[str, Any]) -> str:
 
     def take(name: str, value: Any) -> None:
         if isinstance(value, torch.Tensor):
-            hasher.update(f"{name}{value.dtype}{tuple(value.shape)}".encode() + value.contiguous().numpy().tobytes())
+            hasher.update(
+                f"{name}{value.dtype}{tuple(value.shape)}".encode()
+                + value.contiguous().numpy().tobytes()
+            )
         elif isinstance(value, dict):
             for key in sorted(value, key=str):
                 take(f"{name}/{key}", value[key])
@@ -79,12 +86,19 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--epochs", type=int, default=12)
     parser.add_argument(
-        "--pace", type=float, default=0.0, help="seconds of sleep per micro-batch until the file `go` exists"
+        "--pace",
+        type=float,
+        default=0.0,
+        help="seconds of sleep per micro-batch until the file `go` exists",
     )
     parser.add_argument(
-        "--die", default="", help="WORKER:STEP: make this worker kill itself once, in the middle of this step"
+        "--die",
+        default="",
+        help="WORKER:STEP: make this worker kill itself once, in the middle of this step",
     )
-    parser.add_argument("--noise", action="store_true", help="adapt the batch size to the gradient noise")
+    parser.add_argument(
+        "--noise", action="store_true", help="adapt the batch size to the gradient noise"
+    )
     args = parser.parse_args()
     torch.set_num_threads(1)
     directory, go = args.directory, args.directory / "go"
@@ -93,8 +107,12 @@ def main() -> None:
     optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
     state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
-        grows: dict[str, Any] = {"accumulate": reknit.GradientNoise(largest=8), "lr_rule": "sqrt"} if args.noise else {}
-        for step in ring.steps(data(), micro_batch=MICRO_BATCH, slots=SLOTS, epochs=args.epochs, seed=7, **grows):
+        grows: dict[str, Any] = (
+            {"accumulate": reknit.GradientNoise(largest=8), "lr_rule": "sqrt"} if args.noise else {}
+        )
+        for step in ring.steps(
+            data(), micro_batch=MICRO_BATCH, slots=SLOTS, epochs=args.epochs, seed=7, **grows
+        ):
             for number, (x, y) in enumerate(step):
                 if ring.id == doomed and step.index == int(last_step) and number == 1:
                     _die_once(directory / "died")
@@ -102,7 +120,11 @@ def main() -> None:
                     time.sleep(LAST if step.epoch == args.epochs - 1 else args.pace)
                 step.backward(nn.functional.cross_entropy(model(x), y))
             optimizer.step()
-        result = {"worker": ring.id, "pid": os.getpid(), "sha256": sha256(model.state_dict(), optimizer.state_dict())}
+        result = {
+            "worker": ring.id,
+            "pid": os.getpid(),
+            "sha256": sha256(model.state_dict(), optimizer.state_dict()),
+        }
     new = directory / f"{ring.id}.{os.getpid()}.new"
     new.write_text(json.dumps(result))
     new.rename(new.with_suffix(".final"))

@@ -1,7 +1,8 @@
 """A fake accelerator with real values, which counts what crosses to and from the host.
 
-Import this module once per process, and then use ``device="fake"``. The device finds stray copies, ``.numpy()`` calls,
-mixed devices and synchronizations. Its streams do nothing, so it says nothing about races, aborts or speed.
+Import this module once per process, and then use ``device="fake"``. The device finds stray copies,
+``.numpy()`` calls, mixed devices and synchronizations. Its streams do nothing, so it says nothing
+about races, aborts or speed.
 """
 
 # torch has no public API for a backend that is written in Python.
@@ -24,7 +25,9 @@ from reknit.worker.ring.collective.group_transport import GlooGroup
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)
 counters: collections.Counter[str] = collections.Counter()
-"""The bytes copied `to_host` and `to_device`, and the number of `syncs`: calls in which the host waits for results."""
+"""The bytes copied `to_host` and `to_device`, and the number of `syncs`: calls in which the host
+waits for results.
+"""
 aten = torch.ops.aten
 
 
@@ -74,7 +77,10 @@ class FakeDeviceTensor(torch.Tensor):
 
 
 def _count_copy(source: torch.Tensor, target: torch.Tensor | None, *, non_blocking: bool) -> None:
-    from_device, to_device = isinstance(source, FakeDeviceTensor), isinstance(target, FakeDeviceTensor)
+    from_device, to_device = (
+        isinstance(source, FakeDeviceTensor),
+        isinstance(target, FakeDeviceTensor),
+    )
     if from_device != to_device:
         counters["to_device" if to_device else "to_host"] += source.nbytes
         counters["syncs"] += from_device and not non_blocking
@@ -83,7 +89,9 @@ def _count_copy(source: torch.Tensor, target: torch.Tensor | None, *, non_blocki
 def _unwrap(value: Any) -> Any:
     if isinstance(value, FakeDeviceTensor):
         return value.host
-    return torch.device("cpu") if isinstance(value, torch.device) and value.type == "fake" else value
+    return (
+        torch.device("cpu") if isinstance(value, torch.device) and value.type == "fake" else value
+    )
 
 
 @torch.library.impl("aten::empty.memory_format", "privateuseone")
@@ -97,7 +105,9 @@ def _empty_strided(size: Any, stride: Any, *, dtype: Any = None, **_: Any) -> to
 
 
 @torch.library.impl("aten::_copy_from", "privateuseone")
-def _copy_from(source: torch.Tensor, target: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
+def _copy_from(
+    source: torch.Tensor, target: torch.Tensor, non_blocking: bool = False
+) -> torch.Tensor:
     _count_copy(source, target, non_blocking=non_blocking)
     _unwrap(target).copy_(_unwrap(source))
     return target

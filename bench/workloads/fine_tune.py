@@ -43,6 +43,8 @@ else:
         optimizer.step()
         optimizer.zero_grad()
     if dist.get_rank() == 0:
-        torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "checkpoint.pt")
+        torch.save(
+            {"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "checkpoint.pt"
+        )
     dist.barrier()
     dist.destroy_process_group()

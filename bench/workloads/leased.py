@@ -1,4 +1,7 @@
-"""The script of `bench/lease.py`. It sleeps for each leased shard, and records the time between shards."""
+"""The script of `bench/lease.py`.
+
+It sleeps for each leased shard, and records the time between shards.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A job that its loader limits, with random augmentation. Rank 1 is killed once, in the step given as the argument."""
+"""A job that its loader limits, with random augmentation.
+
+Rank 1 is killed once, in the step given as the argument.
+"""
 
 import hashlib
 import os
@@ -38,7 +41,13 @@ torch.manual_seed(0)
 model = nn.parallel.DistributedDataParallel(nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 data = Images()
-loader = DataLoader(data, BATCH_SIZE, sampler=DistributedSampler(data), num_workers=2, multiprocessing_context="fork")
+loader = DataLoader(
+    data,
+    BATCH_SIZE,
+    sampler=DistributedSampler(data),
+    num_workers=2,
+    multiprocessing_context="fork",
+)
 if KILL_AT:
     state = reknit.State(model=model, optimizer=optimizer, step=0)
     killed, resumed = Path("killed"), Path("resumed")

@@ -1,4 +1,7 @@
-"""The models and datasets of the benchmarks. All systems use the same weights, samples and batch size."""
+"""The models and datasets of the benchmarks.
+
+All systems use the same weights, samples and batch size.
+"""
 
 from __future__ import annotations
 
@@ -49,19 +52,25 @@ def mlp() -> nn.Module:
 def wide() -> nn.Module:
     """Return a 1024-4096-4096-1000 MLP with 25.1 M parameters, which needs little compute for its size."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(1024, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, 1000))
+    return nn.Sequential(
+        nn.Linear(1024, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, 1000)
+    )
 
 
 def wide_vectors() -> TensorDataset:
     """Random vectors (2048, 1024) and labels (2048,) of 1000 classes."""
     rng = torch.Generator().manual_seed(1)
-    return TensorDataset(torch.randn(2048, 1024, generator=rng), torch.randint(1000, (2048,), generator=rng))
+    return TensorDataset(
+        torch.randn(2048, 1024, generator=rng), torch.randint(1000, (2048,), generator=rng)
+    )
 
 
 def vectors(samples: int = 8192) -> TensorDataset:
     """Random vectors (samples, 256) and labels (samples,) of 10 classes."""
     rng = torch.Generator().manual_seed(1)
-    return TensorDataset(torch.randn(samples, 256, generator=rng), torch.randint(10, (samples,), generator=rng))
+    return TensorDataset(
+        torch.randn(samples, 256, generator=rng), torch.randint(10, (samples,), generator=rng)
+    )
 
 
 def conv() -> nn.Module:
@@ -69,8 +78,15 @@ def conv() -> nn.Module:
     torch.manual_seed(0)
     layers: list[nn.Module] = []
     for channels, wider in ((3, 32), (32, 64), (64, 128)):
-        layers += [nn.Conv2d(channels, wider, 3, padding=1), nn.BatchNorm2d(wider), nn.ReLU(), nn.MaxPool2d(2)]
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(128 * 4 * 4, 224), nn.ReLU(), nn.Linear(224, 10))
+        layers += [
+            nn.Conv2d(channels, wider, 3, padding=1),
+            nn.BatchNorm2d(wider),
+            nn.ReLU(),
+            nn.MaxPool2d(2),
+        ]
+    return nn.Sequential(
+        *layers, nn.Flatten(), nn.Linear(128 * 4 * 4, 224), nn.ReLU(), nn.Linear(224, 10)
+    )
 
 
 def images(samples: int = 2048) -> TensorDataset:
@@ -87,10 +103,14 @@ class Transformer(nn.Module):
         super().__init__()
         self.token = nn.Embedding(VOCABULARY, width)
         self.place = nn.Parameter(torch.zeros(CONTEXT, width))
-        block = nn.TransformerEncoderLayer(width, 8, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
+        block = nn.TransformerEncoderLayer(
+            width, 8, 4 * width, dropout=0.0, batch_first=True, norm_first=True
+        )
         self.blocks = nn.TransformerEncoder(block, layers, enable_nested_tensor=False)
         self.out = nn.Linear(width, VOCABULARY)
-        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(CONTEXT), persistent=False)
+        self.register_buffer(
+            "mask", nn.Transformer.generate_square_subsequent_mask(CONTEXT), persistent=False
+        )
         self.mask: Tensor
 
     def forward(self, tokens: Tensor) -> Tensor:

@@ -1,4 +1,7 @@
-"""The training script of `bench/device.py`. Each worker writes its traffic and the hash of its weights to a file."""
+"""The training script of `bench/device.py`.
+
+Each worker writes its traffic and the hash of its weights to a file.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ DEATH = 5
 parser = argparse.ArgumentParser()
 parser.add_argument("directory", type=Path)
 parser.add_argument("--device", default="cpu")
-parser.add_argument("--faults", action="store_true", help="kill a worker, and run slowly until the file `go` exists")
+parser.add_argument(
+    "--faults", action="store_true", help="kill a worker, and run slowly until the file `go` exists"
+)
 args = parser.parse_args()
 counters: dict[str, int] = {}
 if args.device == "fake":
@@ -33,7 +38,14 @@ if args.device == "fake":
 torch.set_num_threads(1)
 torch.manual_seed(0)
 data = TensorDataset(torch.randn(1000, 16), torch.randn(1000, 4))
-layers = [nn.Linear(16, 512), nn.BatchNorm1d(512), nn.GELU(), nn.Linear(512, 1024), nn.GELU(), nn.Linear(1024, 4)]
+layers = [
+    nn.Linear(16, 512),
+    nn.BatchNorm1d(512),
+    nn.GELU(),
+    nn.Linear(512, 1024),
+    nn.GELU(),
+    nn.Linear(1024, 4),
+]
 model = nn.Sequential(*layers).to(args.device)
 optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 gradient_bytes = sum(parameter.nbytes for parameter in model.parameters())
@@ -46,9 +58,13 @@ with reknit.join(state) as ring:
             counters.clear()
         if step.index == MEASURED.stop:
             sizes = {"to_host": gradient_bytes, "to_device": gradient_bytes, "syncs": 1}
-            result["traffic"] = {name: counters.get(name, 0) / len(MEASURED) / size for name, size in sizes.items()}
+            result["traffic"] = {
+                name: counters.get(name, 0) / len(MEASURED) / size for name, size in sizes.items()
+            }
         for number, (inputs, targets) in enumerate(step):
-            is_doomed = args.faults and (step.index, number) == (DEATH, 2) and ring.id.endswith("-1")
+            is_doomed = (
+                args.faults and (step.index, number) == (DEATH, 2) and ring.id.endswith("-1")
+            )
             if is_doomed and not (args.directory / "died").exists():
                 (args.directory / "died").touch()
                 os.kill(os.getpid(), signal.SIGKILL)

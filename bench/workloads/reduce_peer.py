@@ -1,8 +1,9 @@
 """One process of the all-reduce benchmarks: a ring peer, a gloo peer or a reduction server.
 
-The process takes commands over a socket. The ring peer uses the workers' own code: a `Reduction` over two authenticated
-`Link`s, and a `ServerTransport` if it is given servers. The gloo peer adds its micro-batch buffers and all-reduces the
-sum. Both write the result to a separate buffer, and both are verified.
+The process takes commands over a socket. The ring peer uses the workers' own code: a `Reduction`
+over two authenticated `Link`s, and a `ServerTransport` if it is given servers. The gloo peer adds
+its micro-batch buffers and all-reduces the sum. Both write the result to a separate buffer, and
+both are verified.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ from reknit.worker.ring.collective.server_transport import ServerTransport
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
 TILE = 997
-"""Period, in elements, with which the test data repeats, so that the expected sum is cheap to compute."""
+"""Period, in elements, with which the test data repeats, so that the expected sum is cheap to
+compute.
+"""
 BLOCK = 1000
 """Number of tiles that are verified at a time."""
 
@@ -58,7 +61,10 @@ class Peer(Protocol):
 
 
 def tile(slot: int) -> np.ndarray[tuple[int], np.dtype[np.float32]]:
-    """Return the repeating test data of a slot. The sum of these values depends on the order of addition."""
+    """Return the repeating test data of a slot.
+
+    The sum of these values depends on the order of addition.
+    """
     rng = np.random.default_rng(slot)
     return (rng.standard_normal(TILE) * 10.0 ** rng.integers(-6, 6, TILE)).astype(np.float32)
 
@@ -81,7 +87,13 @@ class RingPeer:
         following = (rank + 1) % size
         greeting = Hello("bench", "ring", 1, f"w{rank}", 1, f"w{following}")
         self._following = connect_next(
-            addresses[following], greeting, "secret", _fail, lambda: False, share_memory=args.shared_memory, tls=tls
+            addresses[following],
+            greeting,
+            "secret",
+            _fail,
+            lambda: False,
+            share_memory=args.shared_memory,
+            tls=tls,
         )
         self._previous: Link = accept_previous(
             listener,
@@ -92,7 +104,9 @@ class RingPeer:
             moved=lambda: False,
         )
         listener.close()
-        self._owners = tuple(Range(worker=f"w{i}", first=each * i, end=each * (i + 1)) for i in range(size))
+        self._owners = tuple(
+            Range(worker=f"w{i}", first=each * i, end=each * (i + 1)) for i in range(size)
+        )
         self._slots = each * size
         self._where = route([f"w{i}" for i in range(size)], self._owners, f"w{rank}")
         self._mine = range(each * rank, each * (rank + 1))
@@ -105,7 +119,10 @@ class RingPeer:
         self._transport = self._connect_servers(args) if args.server else None
 
     def _connect_servers(self, args: argparse.Namespace) -> ServerTransport:
-        """Return a worker's transport once it is connected to all servers. The peer is a node of its own."""
+        """Return a worker's transport once it is connected to all servers.
+
+        The peer is a node of its own.
+        """
         context = WorkerContext(
             endpoint=Endpoint(url=""),
             job="bench",
@@ -119,7 +136,9 @@ class RingPeer:
         )
         pool = ServerPool(context)
         for number, address in enumerate(args.server):
-            pool.on_event(ReductionServerJoined(run=context.run, server=f"rs{number}", address=address))
+            pool.on_event(
+                ReductionServerJoined(run=context.run, server=f"rs{number}", address=address)
+            )
         while len(pool.usable()) < len(args.server):  # The benchmark ends this wait with a timeout.
             time.sleep(0.01)
         return ServerTransport(ServerExchange(context, pool, self._on_selected), lambda: False)
@@ -131,7 +150,11 @@ class RingPeer:
         """Run `times` ordered all-reduces of `floats` elements, and return the elapsed seconds."""
         end = (2 if self._bf16 else 4) * floats
         gradients = Section("bf16" if self._bf16 else "f4", 0, end, gradients=True)
-        shape = Shape((gradients, Section("f4", end, end + 4 * self._trailer)) if self._trailer else (gradients,))
+        shape = Shape(
+            (gradients, Section("f4", end, end + 4 * self._trailer))
+            if self._trailer
+            else (gradients,)
+        )
         if floats != self._floats:
             self._floats = floats
             self._own = [self._buffer(slot, floats) for slot in self._mine]
@@ -157,7 +180,8 @@ class RingPeer:
     def report(self) -> dict[str, Any]:
         """Return the hash of the last result and the latest choice of servers, which only the first peer knows.
 
-        This also clears the results, so that an all-reduce that skips a chunk cannot pass with an earlier sum.
+        This also clears the results, so that an all-reduce that skips a chunk cannot pass with an
+        earlier sum.
         """
         self._drain()
         digest = hashlib.sha256(self._last.data).hexdigest()
@@ -170,8 +194,12 @@ class RingPeer:
         if self._bf16:
             import torch
 
-            gradients = torch.from_numpy(gradients).view(torch.float32).bfloat16().view(torch.uint8).numpy()
-        return np.concatenate([gradients, filled(slot, self._trailer)]) if self._trailer else gradients
+            gradients = (
+                torch.from_numpy(gradients).view(torch.float32).bfloat16().view(torch.uint8).numpy()
+            )
+        return (
+            np.concatenate([gradients, filled(slot, self._trailer)]) if self._trailer else gradients
+        )
 
     def _drain(self) -> None:
         while self._following.done < self._following.issued:
@@ -187,9 +215,13 @@ class RingPeer:
             following=self._following,
             take=lambda _shape: result,
             chain=self._chain,
-            own=lambda: [SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)],
+            own=lambda: [
+                SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)
+            ],
             requests=lambda: StepRequests(chain=self._chain),
-            decide=lambda requests: StepDecision(self._owners, chain=requests.chain, servers=requests.servers),
+            decide=lambda requests: StepDecision(
+                self._owners, chain=requests.chain, servers=requests.servers
+            ),
         )
         _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)
         self._step += 1
@@ -214,7 +246,9 @@ class GlooPeer:
         torch, dist = self._torch, self._dist
         if floats != self._floats:
             self._floats = floats
-            self._own = [torch.from_numpy(filled(slot, floats).view(np.float32)) for slot in self._mine]
+            self._own = [
+                torch.from_numpy(filled(slot, floats).view(np.float32)) for slot in self._mine
+            ]
             self._total = torch.zeros(floats)
         start_time = time.perf_counter()
         for _ in range(times):
@@ -231,7 +265,10 @@ class GlooPeer:
 
 
 def _check(result: Buffer, slots: int, *, tolerance: float) -> None:
-    """Compare a result with the ordered sum. `tolerance` is relative to the sum of magnitudes; 0 means bitwise."""
+    """Compare a result with the ordered sum.
+
+    `tolerance` is relative to the sum of magnitudes; 0 means bitwise.
+    """
     total = tile(0)
     scale = abs(total)
     for slot in range(1, slots):
@@ -263,10 +300,15 @@ def _run_server(args: argparse.Namespace, control: Connection) -> None:
 
 
 def _run_peer(peer: Peer, control: Connection) -> None:
-    """Reply to commands. A command is the name of a method of the peer, or the arguments of `reduce`."""
+    """Reply to commands.
+
+    A command is the name of a method of the peer, or the arguments of `reduce`.
+    """
     control.send("ready")
     while (command := control.recv()) is not None:
-        control.send(getattr(peer, command)() if isinstance(command, str) else peer.reduce(*command))
+        control.send(
+            getattr(peer, command)() if isinstance(command, str) else peer.reduce(*command)
+        )
 
 
 def main() -> None:
@@ -277,11 +319,19 @@ def main() -> None:
     parser.add_argument("size", type=int)
     parser.add_argument("host", nargs="?", default="127.0.0.1")
     parser.add_argument("--slots-each", type=int, choices=(1, 2), default=2)
-    parser.add_argument("--trailer", type=int, default=0, help="number of fp32 elements that follow the gradients")
-    parser.add_argument("--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16")
+    parser.add_argument(
+        "--trailer", type=int, default=0, help="number of fp32 elements that follow the gradients"
+    )
+    parser.add_argument(
+        "--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16"
+    )
     parser.add_argument("--shared-memory", action=argparse.BooleanOptionalAction, default=True)
-    parser.add_argument("--credentials", help="credentials file with which the ring's connections use TLS")
-    parser.add_argument("--server", action="append", default=[], help="address of a reduction server, in rank order")
+    parser.add_argument(
+        "--credentials", help="credentials file with which the ring's connections use TLS"
+    )
+    parser.add_argument(
+        "--server", action="append", default=[], help="address of a reduction server, in rank order"
+    )
     parser.add_argument("--reduction", choices=("auto", "servers"), default="servers")
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if args.host == "127.0.0.1" else "eth0")
@@ -291,7 +341,9 @@ def main() -> None:
         elif args.system == "ring":
             _run_peer(RingPeer(args, control), control)
         else:
-            _run_peer(GlooPeer(args.rank, args.size, args.slots_each, f"{args.directory}/store"), control)
+            _run_peer(
+                GlooPeer(args.rank, args.size, args.slots_each, f"{args.directory}/store"), control
+            )
 
 
 if __name__ == "__main__":

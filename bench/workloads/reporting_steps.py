@@ -1,4 +1,7 @@
-"""The script of `bench/reporting.py`. Its arguments are the steps per round and the number of rounds."""
+"""The script of `bench/reporting.py`.
+
+Its arguments are the steps per round and the number of rounds.
+"""
 
 import json
 import sys

@@ -1,6 +1,7 @@
 """The training script of `bench/checkpoint.py`, which saves its state periodically with one of several systems.
 
-It records when each step ended and when each save became durable. With `--restore`, it loads a checkpoint instead.
+It records when each step ended and when each save became durable. With `--restore`, it loads a
+checkpoint instead.
 """
 
 from __future__ import annotations
@@ -31,11 +32,15 @@ def stack(mb: int) -> Workload:
     def model() -> nn.Module:
         torch.manual_seed(0)
         count = max(1, round(mb * 1e6 / (3 * 4 * WIDTH * (WIDTH + 1))))
-        return nn.Sequential(*(part for _ in range(count) for part in (nn.Linear(WIDTH, WIDTH), nn.ReLU())))
+        return nn.Sequential(
+            *(part for _ in range(count) for part in (nn.Linear(WIDTH, WIDTH), nn.ReLU()))
+        )
 
     def data() -> Dataset[tuple[Tensor, ...]]:
         rng = torch.Generator().manual_seed(1)
-        return TensorDataset(torch.randn(1024, WIDTH, generator=rng), torch.randint(WIDTH, (1024,), generator=rng))
+        return TensorDataset(
+            torch.randn(1024, WIDTH, generator=rng), torch.randint(WIDTH, (1024,), generator=rng)
+        )
 
     return Workload(model, data, nn.functional.cross_entropy)
 
@@ -53,12 +58,19 @@ def whole(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:
 
 def flat(model: nn.Module, optimizer: Optimizer) -> dict[str, Tensor]:
     """Return the model and optimizer state as a flat dictionary of tensors, as safetensors requires."""
-    moments = {f"{n}.{name}": t for n, one in optimizer.state_dict()["state"].items() for name, t in one.items()}
+    moments = {
+        f"{n}.{name}": t
+        for n, one in optimizer.state_dict()["state"].items()
+        for name, t in one.items()
+    }
     return {**model.state_dict(), **moments}
 
 
 def save(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Future[Any]:
-    """Save the state as the system's documentation recommends. The future completes when the data is on disk."""
+    """Save the state as the system's documentation recommends.
+
+    The future completes when the data is on disk.
+    """
     if system == "dcp":
         import torch.distributed.checkpoint as dcp
 
@@ -85,7 +97,9 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
         from reknit.worker.ring.replica.tracked import Tracked
 
         restored = open_verified(path)
-        serialization.load(Tracked(model=model, optimizer=optimizer), restored.index.layout, restored.read)
+        serialization.load(
+            Tracked(model=model, optimizer=optimizer), restored.index.layout, restored.read
+        )
     elif system == "reknit_restart":
         from reknit.worker.state.checkpoints.source import CheckpointSource
         from reknit.worker.state.declared.items import Items
@@ -94,7 +108,9 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
 
         saved = SavedState(CheckpointSource(path), 0, 1)
         saved.verify(dict)
-        Restorer(Items({"model": model, "optimizer": optimizer}), saved).restore(["model", "optimizer"])
+        Restorer(Items({"model": model, "optimizer": optimizer}), saved).restore(
+            ["model", "optimizer"]
+        )
     elif system == "dcp":
         import torch.distributed.checkpoint as dcp
 
@@ -112,7 +128,9 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
                 tensor.copy_(loaded[name])
 
 
-def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+def train_reknit(
+    workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace
+) -> None:
     """Train under `reknit run`, which writes the checkpoints."""
     import reknit
 
@@ -121,7 +139,9 @@ def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], arg
     ended: list[float] = []
     with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
         micro_batch = workload.batch // args.slots
-        for step in ring.steps(workload.data(), micro_batch=micro_batch, slots=args.slots, epochs=1_000_000):
+        for step in ring.steps(
+            workload.data(), micro_batch=micro_batch, slots=args.slots, epochs=1_000_000
+        ):
             for x, y in step:
                 step.backward(workload.loss(model(x), y))
             optimizer.step()
@@ -131,7 +151,9 @@ def train_reknit(workload: Workload, optimizer_of: Callable[..., Optimizer], arg
     (Path(args.directory) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
 
 
-def train_with_state(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+def train_with_state(
+    workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace
+) -> None:
     """Train the loop of `train_alone` in restart mode, where `State` writes the checkpoints."""
     import reknit
 
@@ -144,12 +166,15 @@ def train_with_state(workload: Workload, optimizer_of: Callable[..., Optimizer],
     for x, y in state.loop(itertools.islice(batches, args.steps)):
         workload.loss(model(x), y).backward()
         optimizer.step()
-        optimizer.zero_grad()  # State would otherwise save the gradients too, which the other systems omit.
+        # State would otherwise save the gradients too, which the other systems omit.
+        optimizer.zero_grad()
         ended.append(time.time())
     (Path(args.directory) / f"{os.getpid()}.ended").write_text(json.dumps({"ended": ended}))
 
 
-def train_alone(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+def train_alone(
+    workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace
+) -> None:
     """Train in a plain PyTorch loop that writes its own checkpoints."""
     model = workload.model()
     optimizer = optimizer_of(model.parameters())
@@ -172,10 +197,14 @@ def train_alone(workload: Workload, optimizer_of: Callable[..., Optimizer], args
                 saving.add_done_callback(lambda _, step=step: durable.update({step: time.time()}))
     if saving is not None:
         saving.result()
-    (Path(args.directory) / "alone.ended").write_text(json.dumps({"ended": ended, "durable": durable}))
+    (Path(args.directory) / "alone.ended").write_text(
+        json.dumps({"ended": ended, "durable": durable})
+    )
 
 
-def restore(workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace) -> None:
+def restore(
+    workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace
+) -> None:
     """Time the loading of a checkpoint that is not in the page cache into an initialized model and optimizer."""
     model, path = workload.model(), Path(args.restore)
     optimizer = optimizer_of(model.parameters())
@@ -194,10 +223,15 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("directory")
     parser.add_argument(
-        "--system", choices=("reknit", "reknit_restart", "dcp", "torch_save", "safetensors"), required=True
+        "--system",
+        choices=("reknit", "reknit_restart", "dcp", "torch_save", "safetensors"),
+        required=True,
     )
     parser.add_argument(
-        "--mb", type=int, default=0, help="size of the state in MB; 0 uses the transformer of the throughput benchmark"
+        "--mb",
+        type=int,
+        default=0,
+        help="size of the state in MB; 0 uses the transformer of the throughput benchmark",
     )
     parser.add_argument("--steps", type=int, default=64)
     parser.add_argument("--every", type=int, default=16)
@@ -206,7 +240,9 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     workload = stack(args.mb) if args.mb else WORKLOADS["transformer"]
-    train = {"reknit": train_reknit, "reknit_restart": train_with_state}.get(args.system, train_alone)
+    train = {"reknit": train_reknit, "reknit_restart": train_with_state}.get(
+        args.system, train_alone
+    )
     act = restore if args.restore else train
     momentum = partial(torch.optim.SGD, lr=0.01, momentum=0.9)  # As in the throughput benchmark.
     act(workload, torch.optim.Adam if args.mb else momentum, args)

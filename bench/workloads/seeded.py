@@ -1,4 +1,6 @@
-"""Seeds a public script and saves its final parameters. The copy that `bench/adopt.py` runs imports this module first.
+"""Seeds a public script and saves its final parameters.
+
+The copy that `bench/adopt.py` runs imports this module first.
 
 Many public scripts set no seed, and some save nothing, so two runs could not be compared otherwise.
 """

@@ -1,7 +1,8 @@
 """A DDP script without reknit whose ranks mostly sleep, so that it needs almost no CPU time.
 
-Rank 0 creates the file `training` after the first step, and appends to `pauses` whenever it evaluates or saves. Once
-the file `slow` exists, the rank that it names needs 30% longer for each step.
+Rank 0 creates the file `training` after the first step, and appends to `pauses` whenever it
+evaluates or saves. Once the file `slow` exists, the rank that it names needs 30% longer for each
+step.
 """
 
 import argparse
@@ -18,7 +19,9 @@ SLOWDOWN = 1.3
 
 def load_batch(rank: int) -> torch.Tensor:
     slow = Path("slow")
-    time.sleep(STEP_SECONDS * (SLOWDOWN if slow.exists() and slow.read_text() == str(rank) else 1.0))
+    time.sleep(
+        STEP_SECONDS * (SLOWDOWN if slow.exists() and slow.read_text() == str(rank) else 1.0)
+    )
     return torch.randn(4, 64)
 
 
@@ -35,7 +38,8 @@ def main() -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     layers = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(3)))
-    model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01)  # Several collectives overlap.
+    # Several collectives overlap.
+    model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
     for step in itertools.count(1):
         optimizer.zero_grad()
@@ -44,7 +48,8 @@ def main() -> None:
         if rank == 0 and step == 1:
             Path("training").touch()
         if rank == 0 and args.evaluate:
-            # The short evaluations alone delay the other ranks by more than a slow rank does, and in every window.
+            # The short evaluations alone delay the other ranks by more than a slow rank does, and
+            # in every window.
             if step % 20 == 0:
                 pause("evaluation", 20.0 if step % 300 == 0 else 2.0)
             if step % 50 == 0:

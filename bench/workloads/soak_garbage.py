@@ -1,6 +1,7 @@
 """Sends garbage to every port that some processes serve, and prints those ports.
 
-The arguments are a seed and the PIDs. This script must run in the network namespace of the processes.
+The arguments are a seed and the PIDs. This script must run in the network namespace of the
+processes.
 """
 
 from __future__ import annotations
@@ -14,13 +15,25 @@ import time
 import psutil
 
 HOLD_SECONDS = 1.0
-"""The time for which the connections stay open, so that the servers also have to handle clients that stall."""
+"""The time for which the connections stay open, so that the servers also have to handle clients
+that stall.
+"""
 
 
 def payloads(rng: random.Random) -> list[bytes]:
     """Return random bytes, extreme length prefixes, and malformed beginnings of TLS and HTTP."""
-    prefixes = (b"", b"\xff" * 16, b"\x00" * 16, b"\x16\x03\x01\x02\x00\x01", b"GET /", b"POST / HTTP/1.1\r\n")
-    return [b"", *(prefix + rng.randbytes(size) for prefix in prefixes for size in (1, 1400, 60_000))]
+    prefixes = (
+        b"",
+        b"\xff" * 16,
+        b"\x00" * 16,
+        b"\x16\x03\x01\x02\x00\x01",
+        b"GET /",
+        b"POST / HTTP/1.1\r\n",
+    )
+    return [
+        b"",
+        *(prefix + rng.randbytes(size) for prefix in prefixes for size in (1, 1400, 60_000)),
+    ]
 
 
 def served_ports(pids: list[int]) -> set[tuple[socket.SocketKind, str, int]]:
@@ -29,7 +42,9 @@ def served_ports(pids: list[int]) -> set[tuple[socket.SocketKind, str, int]]:
     for pid in pids:
         with contextlib.suppress(psutil.Error):
             for each in psutil.Process(pid).net_connections("inet"):
-                if each.status == psutil.CONN_LISTEN or (each.type == socket.SOCK_DGRAM and not each.raddr):
+                if each.status == psutil.CONN_LISTEN or (
+                    each.type == socket.SOCK_DGRAM and not each.raddr
+                ):
                     ports.add((each.type, each.laddr.ip, each.laddr.port))
     return ports
 
@@ -43,7 +58,8 @@ def main(seed: int, pids: list[int]) -> None:
                 family = socket.AF_INET6 if ":" in host else socket.AF_INET
                 connection = connections.enter_context(socket.socket(family, kind))
                 connection.settimeout(0.2)
-                with contextlib.suppress(OSError):  # The server may close the connection at any time.
+                # The server may close the connection at any time.
+                with contextlib.suppress(OSError):
                     connection.connect((host, port))
                     if connection.send(payload):
                         reached.add(f"{'tcp' if kind == socket.SOCK_STREAM else 'udp'}/{port}")

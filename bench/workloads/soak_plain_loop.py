@@ -1,7 +1,7 @@
 """The soak test's reference for ring mode: gradient accumulation in one process, without reknit's all-reduce.
 
-The loop takes only the sample order and the seed of each micro-batch from reknit. The argument is the directory for
-records.
+The loop takes only the sample order and the seed of each micro-batch from reknit. The argument is
+the directory for records.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The constants and files that the soak test shares with its training scripts. This module does not import torch."""
+"""The constants and files that the soak test shares with its training scripts.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,14 @@ CHECKPOINT_INTERVAL = 25  # In steps.
 
 RECORDS_FILE = "records.jsonl"
 LENGTH_FILE = "length"
-"""Contains the number of steps of the run, which is a multiple of an epoch. The soak test writes it near the end."""
+"""Contains the number of steps of the run, which is a multiple of an epoch.
+
+The soak test writes it near the end.
+"""
 HISTORY_FILE = "history.json"
-"""Lists the world sizes and the digests of each step of a run in restart mode, for its reference."""
+"""Lists the world sizes and the digests of each step of a run in restart mode, for its
+reference.
+"""
 NODE_VARIABLE = "SOAK_NODE"
 
 
@@ -31,7 +39,9 @@ class Recorder:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._descriptor = os.open(directory / RECORDS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        self._descriptor = os.open(
+            directory / RECORDS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644
+        )
 
     def samples(self, step: int, samples: list[int]) -> None:
         """Record the dataset indices of a micro-batch that this worker is about to compute."""
@@ -51,8 +61,15 @@ class Recorder:
         return file.exists() and steps >= int(file.read_text())
 
     def _write(self, kind: str, **fields: object) -> None:
-        origin = {"node": os.environ.get(NODE_VARIABLE, ""), "pid": os.getpid(), "time": time.time()}
-        origin |= {"rank": int(os.environ.get("RANK", "0")), "size": int(os.environ.get("WORLD_SIZE", "1"))}
+        origin = {
+            "node": os.environ.get(NODE_VARIABLE, ""),
+            "pid": os.getpid(),
+            "time": time.time(),
+        }
+        origin |= {
+            "rank": int(os.environ.get("RANK", "0")),
+            "size": int(os.environ.get("WORLD_SIZE", "1")),
+        }
         # A single write keeps the lines of different workers apart.
         os.write(self._descriptor, json.dumps({"kind": kind, **origin, **fields}).encode() + b"\n")
 

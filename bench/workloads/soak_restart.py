@@ -42,15 +42,26 @@ def main(directory: Path, pace: float) -> None:
     model = DistributedDataParallel(module)
     sampler = DistributedSampler(data)
     loader = DataLoader(data, batch_size=MICRO_BATCH, sampler=sampler)
-    accumulation = reknit.accumulation_steps(global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH)
+    accumulation = reknit.accumulation_steps(
+        global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH
+    )
 
     marker = SnapshotMarker(recorder, pace / 2)
     # No accumulation divides the interval, so snapshots become due inside accumulations.
-    state = reknit.State(model=model, optimizer=optimizer, marker=marker, step=0, pending=0, ranks=0, snapshot_every=13)
+    state = reknit.State(
+        model=model,
+        optimizer=optimizer,
+        marker=marker,
+        step=0,
+        pending=0,
+        ranks=0,
+        snapshot_every=13,
+    )
     for epoch in state.loop(range(EPOCHS)):
         sampler.set_epoch(epoch)
         for inputs, targets, indices in state.loop(loader):
-            if state.ranks != dist.get_world_size():  # Any other restart must restore each rank's generator.
+            # Any other restart must restore each rank's generator.
+            if state.ranks != dist.get_world_size():
                 state.ranks = dist.get_world_size()
                 seed_dropout(state.step, dist.get_rank())
             recorder.samples(state.step, indices.tolist())

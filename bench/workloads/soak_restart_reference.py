@@ -1,8 +1,9 @@
 """The soak test's reference for restart mode: one process computes the steps of all ranks, without reknit.
 
-The samples of each step come from torch's sampler at a fixed size. Dropout and rounding depend on the world size, so
-the weights are computed for each size at which the run has completed the step. If the run has repeated a step at
-another size, both results are valid, and the reference continues from each.
+The samples of each step come from torch's sampler at a fixed size. Dropout and rounding depend on
+the world size, so the weights are computed for each size at which the run has completed the step.
+If the run has repeated a step at another size, both results are valid, and the reference continues
+from each.
 
 The argument is the directory for records, which contains `HISTORY_FILE`.
 """
@@ -40,7 +41,9 @@ def global_batches(data: TensorDataset) -> Iterator[list[int]]:
         yield from BatchSampler(sampler, GLOBAL_BATCH, drop_last=False)
 
 
-def train_step(before: Training, data: TensorDataset, samples: list[int], step: int, size: int) -> Training:
+def train_step(
+    before: Training, data: TensorDataset, samples: list[int], step: int, size: int
+) -> Training:
     """Return the state after one optimizer step at a world size."""
     model, optimizer = copy.deepcopy((before.model, before.optimizer))
     generators = []
@@ -60,7 +63,8 @@ def train_step(before: Training, data: TensorDataset, samples: list[int], step: 
         gradients.append([parameter.grad / size for parameter in model.parameters()])
         generators.append(torch.get_rng_state())
     for parameter, *addends in zip(model.parameters(), *gradients, strict=True):
-        parameter.grad = functools.reduce(torch.add, addends)  # Reduction servers add in rank order.
+        # Reduction servers add in rank order.
+        parameter.grad = functools.reduce(torch.add, addends)
     optimizer.step()
     return Training(model, optimizer, generators)
 
@@ -72,11 +76,16 @@ def main(directory: Path) -> None:
     states = [Training(model, optimizer, generators=[])]
     for step, (observed, samples) in enumerate(zip(history, global_batches(data), strict=False)):
         recorder.samples(step, samples)
-        results = [train_step(state, data, samples, step, size) for state in states for size in observed["sizes"]]
+        results = [
+            train_step(state, data, samples, step, size)
+            for state in states
+            for size in observed["sizes"]
+        ]
         by_digest = {digest(result.model): result for result in results}
         for value in by_digest:
             recorder.weights(step, value)
-        # A rank records each state before it can save it, so the run cannot have continued from any other state.
+        # A rank records each state before it can save it, so the run cannot have continued from any
+        # other state.
         states = [result for value, result in by_digest.items() if value in observed["digests"]]
 
 

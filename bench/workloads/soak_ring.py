@@ -1,4 +1,7 @@
-"""The soak test's script for ring mode. The arguments are the directory for records and the seconds per step."""
+"""The soak test's script for ring mode.
+
+The arguments are the directory for records and the seconds per step.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ def main(directory: Path, pace: float) -> None:
     data, model, optimizer = build()
     state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
-        for step in ring.steps(data, micro_batch=GLOBAL_BATCH // SLOTS, slots=SLOTS, epochs=EPOCHS, seed=SEED):
+        for step in ring.steps(
+            data, micro_batch=GLOBAL_BATCH // SLOTS, slots=SLOTS, epochs=EPOCHS, seed=SEED
+        ):
             if recorder.is_finished(step.index):  # This worker has restored the final state.
                 break
             if step.index > 0 and step.index % CHECKPOINT_INTERVAL == 0:

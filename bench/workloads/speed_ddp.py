@@ -1,7 +1,7 @@
 """The DDP training script of `bench/throughput.py`: a static gloo group that accumulates gradients with `no_sync`.
 
-The model, data, micro-batches and global batch are the same as for reknit. Each of W workers computes slots / W
-micro-batches per step.
+The model, data, micro-batches and global batch are the same as for reknit. Each of W workers
+computes slots / W micro-batches per step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 
-def endless(data: Dataset[tuple[Tensor, ...]], micro_batch: int, rank: int, size: int) -> Iterator[list[Tensor]]:
+def endless(
+    data: Dataset[tuple[Tensor, ...]], micro_batch: int, rank: int, size: int
+) -> Iterator[list[Tensor]]:
     """Yield this rank's micro-batches, epoch after epoch, shuffled."""
     sampler: DistributedSampler[tuple[Tensor, ...]] = DistributedSampler(data, size, rank, seed=0)
     loader = DataLoader(data, micro_batch, sampler=sampler, drop_last=True)
@@ -35,7 +37,9 @@ def endless(data: Dataset[tuple[Tensor, ...]], micro_batch: int, rank: int, size
 def work(rank: int, args: argparse.Namespace) -> None:
     """Train as one rank until killed."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{args.directory}/store", rank=rank, world_size=args.workers)
+    dist.init_process_group(
+        "gloo", init_method=f"file://{args.directory}/store", rank=rank, world_size=args.workers
+    )
     workload = WORKLOADS[args.model]
     bare = workload.model()
     optimizer = torch.optim.SGD(bare.parameters(), lr=0.01, momentum=0.9)

@@ -26,7 +26,9 @@ def main() -> None:
     state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
         meter = Meter(args.directory, ring.id, args.warm, args.seconds)
-        for step in ring.steps(data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000):
+        for step in ring.steps(
+            data, micro_batch=workload.batch // args.slots, slots=args.slots, epochs=1_000_000
+        ):
             for x, y in step:
                 step.backward(workload.loss(model(x), y))
             optimizer.step()

@@ -1,7 +1,7 @@
 """The training script of `bench/goodput.py`, with one training loop for each system.
 
-All loops train the same model with the same global batch, which the nodes that are present divide among themselves.
-Each micro-batch includes a sleep that stands for the computation on a GPU.
+All loops train the same model with the same global batch, which the nodes that are present divide
+among themselves. Each micro-batch includes a sleep that stands for the computation on a GPU.
 """
 
 from __future__ import annotations
@@ -28,9 +28,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 STEPS_PER_EPOCH = 100
 DDP_TIMEOUT = timedelta(seconds=20)
-"""Replaces the default of 30 minutes. It also applies to the startup, in which the ranks wait for the slowest one."""
+"""Replaces the default of 30 minutes.
+
+It also applies to the startup, in which the ranks wait for the slowest one.
+"""
 TORCHFT_TIMEOUT = timedelta(seconds=2)
-"""Replaces the default of 60 s, for which the survivors occasionally wait in a collective with a dead replica."""
+"""Replaces the default of 60 s, for which the survivors occasionally wait in a collective with a
+dead replica.
+"""
 
 
 class Training:
@@ -86,7 +91,9 @@ def with_ring(training: Training, args: argparse.Namespace) -> None:
     state = reknit.State(model=training.model, optimizer=training.optimizer)
     with reknit.join(state) as ring:
         step_log = StepLog(args.directory, ring.id)
-        for step in ring.steps(training.data, micro_batch=args.micro_batch, slots=args.micro_batches, epochs=1_000_000):
+        for step in ring.steps(
+            training.data, micro_batch=args.micro_batch, slots=args.micro_batches, epochs=1_000_000
+        ):
             computed = 0
             for x, y in step:
                 step.backward(training.loss(training.model, x, y))
@@ -110,8 +117,8 @@ def with_state(training: Training, args: argparse.Namespace) -> None:
 def with_torchrun(training: Training, args: argparse.Namespace) -> None:
     """Train with DDP under torchrun, and save checkpoints periodically and on SIGTERM.
 
-    torchrun sends SIGTERM to its ranks both after a preemption notice and before it admits a new node, so neither
-    event repeats a step.
+    torchrun sends SIGTERM to its ranks both after a preemption notice and before it admits a new
+    node, so neither event repeats a step.
     """
     dist.init_process_group("gloo", timeout=DDP_TIMEOUT)
     checkpoint, first_step = Path(args.directory) / "saved.pt", 0
@@ -132,7 +139,9 @@ def with_torchrun(training: Training, args: argparse.Namespace) -> None:
         if stop:
             with contextlib.suppress(RuntimeError):  # A faster rank may have exited already.
                 dist.barrier()
-            os._exit(1)  # A failure makes the remaining agents restart, and torch's slow teardown would delay them.
+            # A failure makes the remaining agents restart, and torch's slow teardown would delay
+            # them.
+            os._exit(1)
 
 
 def save(training: Training, checkpoint: Path, step: int) -> float:
@@ -149,7 +158,10 @@ def save(training: Training, checkpoint: Path, step: int) -> float:
 
 
 def with_torchft(training: Training, args: argparse.Namespace) -> None:
-    """Train as one torchft replica, which leaves between two steps on SIGTERM. See also steps_torchft.py."""
+    """Train as one torchft replica, which leaves between two steps on SIGTERM.
+
+    See also steps_torchft.py.
+    """
     from torchft import Manager, Optimizer, ProcessGroupGloo
 
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -178,7 +190,8 @@ def with_torchft(training: Training, args: argparse.Namespace) -> None:
     terminated, smallest_share = sigterm_flag(), args.micro_batches // args.nodes
     while not terminated.is_set():
         optimizer.zero_grad()
-        # `num_participants` waits for the quorum, which torchft computes in the background during these micro-batches.
+        # `num_participants` waits for the quorum, which torchft computes in the background during
+        # these micro-batches.
         accumulate(smallest_share)
         share = args.micro_batches // manager.num_participants()
         accumulate(share - smallest_share)
@@ -202,10 +215,16 @@ def main() -> None:
     parser.add_argument("loop", choices=LOOPS)
     parser.add_argument("directory")
     parser.add_argument("--nodes", type=int, required=True, help="largest number of nodes")
-    parser.add_argument("--micro-batches", type=int, required=True, help="micro-batches per step, across all nodes")
+    parser.add_argument(
+        "--micro-batches", type=int, required=True, help="micro-batches per step, across all nodes"
+    )
     parser.add_argument("--micro-batch", type=int, required=True, help="samples per micro-batch")
-    parser.add_argument("--compute-seconds", type=float, required=True, help="seconds of sleep per micro-batch")
-    parser.add_argument("--mtbf", type=float, required=True, help="mean seconds between preemptions without notice")
+    parser.add_argument(
+        "--compute-seconds", type=float, required=True, help="seconds of sleep per micro-batch"
+    )
+    parser.add_argument(
+        "--mtbf", type=float, required=True, help="mean seconds between preemptions without notice"
+    )
     parser.add_argument("--replica", default="", help="name of the torchft replica")
     args = parser.parse_args()
     torch.set_num_threads(1)

@@ -1,8 +1,9 @@
 """The training scripts of `bench/state.py`: `state_workloads.py WORKLOAD MODE STEPS`.
 
-The MODEs `reference` and `peer` train without `reknit.State`. A peer waits after its warmup until the benchmark removes
-the file `waiting`. `kills` takes a snapshot after every step. `default` and `overhead` use the default interval, and
-`overhead` aligns the ranks after each step. Each rank appends its steps to `steps-RANK.jsonl`.
+The MODEs `reference` and `peer` train without `reknit.State`. A peer waits after its warmup until
+the benchmark removes the file `waiting`. `kills` takes a snapshot after every step. `default` and
+`overhead` use the default interval, and `overhead` aligns the ranks after each step. Each rank
+appends its steps to `steps-RANK.jsonl`.
 """
 
 import hashlib
@@ -82,9 +83,13 @@ def mlp():
 
 
 def small_model():
-    net = nn.Sequential(nn.Linear(64, 256), nn.BatchNorm1d(256), nn.GELU(), nn.Dropout(0.1), nn.Linear(256, 64))
+    net = nn.Sequential(
+        nn.Linear(64, 256), nn.BatchNorm1d(256), nn.GELU(), nn.Dropout(0.1), nn.Linear(256, 64)
+    )
     ema = torch.optim.swa_utils.AveragedModel(net)
-    critic = DistributedDataParallel(nn.Sequential(nn.Linear(64, 256), nn.GELU(), nn.Linear(256, 1)))
+    critic = DistributedDataParallel(
+        nn.Sequential(nn.Linear(64, 256), nn.GELU(), nn.Linear(256, 1))
+    )
     model = fully_shard(net) if workload == "fsdp" else DistributedDataParallel(net)
     optimizer = torch.optim.SGD(model.parameters(), 1e-3, momentum=0.9)
     critic_optimizer = torch.optim.SGD(critic.parameters(), 1e-3, momentum=0.9)
@@ -110,7 +115,9 @@ def small_model():
             ema.update_parameters(net)
 
     items = {"model": model, "optimizer": optimizer}
-    return items | {"ema": {"ema": ema}, "gan": {"critic": critic, "other": critic_optimizer}}.get(workload, {}), step
+    return items | {"ema": {"ema": ema}, "gan": {"critic": critic, "other": critic_optimizer}}.get(
+        workload, {}
+    ), step
 
 
 def train():
@@ -122,14 +129,23 @@ def train():
     if mode not in ("reference", "peer"):
         import reknit
 
-        loop = reknit.State(**items, trap=trap, snapshot_every=1 if mode == "kills" else None).loop(loop)
+        loop = reknit.State(**items, trap=trap, snapshot_every=1 if mode == "kills" else None).loop(
+            loop
+        )
     attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     with Path(f"steps-{rank}.jsonl").open("a", buffering=1) as log:
         ended = time.time()
         for number in loop:
-            record = {"step": number, "attempt": attempt, "pid": os.getpid(), "between": (ended, time.time())}
+            record = {
+                "step": number,
+                "attempt": attempt,
+                "pid": os.getpid(),
+                "between": (ended, time.time()),
+            }
             step(number)
-            log.write(json.dumps(record | {"time": time.time(), "snapshots": trap.snapshots}) + "\n")
+            log.write(
+                json.dumps(record | {"time": time.time(), "snapshots": trap.snapshots}) + "\n"
+            )
             if mode == "overhead":
                 dist.barrier()  # Waiting for a slower rank must not count as time between steps.
             if mode == "peer" and number == PEER_WARMUP_STEPS and rank == 0:
@@ -138,7 +154,10 @@ def train():
                     time.sleep(0.05)
             ended = time.time()
     tensors = [
-        tensor for item in items.values() if isinstance(item, nn.Module) for tensor in item.state_dict().values()
+        tensor
+        for item in items.values()
+        if isinstance(item, nn.Module)
+        for tensor in item.state_dict().values()
     ]
     return [tensor.to_local() if hasattr(tensor, "to_local") else tensor for tensor in tensors]
 

@@ -9,7 +9,10 @@ from pathlib import Path
 
 
 class StepLog:
-    """A worker's log of completed steps. It is line buffered, so that a SIGKILL loses no complete line."""
+    """A worker's log of completed steps.
+
+    It is line buffered, so that a SIGKILL loses no complete line.
+    """
 
     def __init__(self, directory: str, worker: str) -> None:
         self._worker = worker

@@ -1,4 +1,7 @@
-"""The ring-mode training script of the recovery, join and reduction benchmarks. It logs every completed step."""
+"""The ring-mode training script of the recovery, join and reduction benchmarks.
+
+It logs every completed step.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,16 @@ def main() -> None:
     parser.add_argument("--micro-batch", type=int, default=8)
     parser.add_argument("--adam", action="store_true", help="Adam instead of SGD with momentum")
     parser.add_argument(
-        "--elsewhere", type=float, default=0.0, help="seconds of sleep per micro-batch, to simulate an accelerator"
+        "--elsewhere",
+        type=float,
+        default=0.0,
+        help="seconds of sleep per micro-batch, to simulate an accelerator",
     )
     parser.add_argument("--epochs", type=int, default=1_000_000)
     parser.add_argument("--steps", type=int, help="length of the run in steps, instead of --epochs")
-    parser.add_argument("--import", dest="modules", action="append", default=[], help="import this module first")
+    parser.add_argument(
+        "--import", dest="modules", action="append", default=[], help="import this module first"
+    )
     args = parser.parse_args()
     for module in args.modules:
         importlib.import_module(module)

@@ -1,7 +1,7 @@
 """The torchrun training script of the recovery benchmark: DDP over gloo with a checkpoint every 20 steps.
 
-As in PyTorch's fault tolerance tutorial, rank 0 saves with an atomic rename, and all ranks load the checkpoint at
-startup.
+As in PyTorch's fault tolerance tutorial, rank 0 saves with an atomic rename, and all ranks load the
+checkpoint at startup.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ def main(directory: str, pause: float) -> None:
         step += 1
         if rank == 0 and step % SAVE_EVERY == 0:
             new = saved.with_suffix(".new")
-            torch.save({"model": bare.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, new)
+            torch.save(
+                {"model": bare.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, new
+            )
             new.replace(saved)
         if pause:
             time.sleep(pause)
@@ -59,7 +61,9 @@ def main(directory: str, pause: float) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("directory")
-    parser.add_argument("--import", dest="modules", action="append", default=[], help="import this module first")
+    parser.add_argument(
+        "--import", dest="modules", action="append", default=[], help="import this module first"
+    )
     parser.add_argument("--pause", type=float, default=0.0, help="seconds to sleep after each step")
     args = parser.parse_args()
     for module in args.modules:

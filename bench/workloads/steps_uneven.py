@@ -1,8 +1,9 @@
 """The training script of `bench/balance.py`, in which the workers run at different speeds.
 
-Each worker either joins a cgroup that limits its CPU time, or sleeps for each sample, with the third worker sleeping
-three times as long. The script runs under `reknit run`, or with `--ddp` under torchrun. It logs each completed step,
-and each reknit worker finally writes the SHA-256 of its state.
+Each worker either joins a cgroup that limits its CPU time, or sleeps for each sample, with the
+third worker sleeping three times as long. The script runs under `reknit run`, or with `--ddp` under
+torchrun. It logs each completed step, and each reknit worker finally writes the SHA-256 of its
+state.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def with_reknit(args: argparse.Namespace) -> None:
         number = int(ring.id.rpartition("-")[2])
         enter(args.groups, number)
         step_log = StepLog(args.directory, ring.id)
-        for step in ring.steps(workload.data(), micro_batch=BATCH // args.slots, slots=args.slots, steps=args.steps):
+        for step in ring.steps(
+            workload.data(), micro_batch=BATCH // args.slots, slots=args.slots, steps=args.steps
+        ):
             computed = 0
             for x, y in step:
                 step.backward(workload.loss(model(x), y))
@@ -81,14 +84,21 @@ def with_ddp(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("directory")
-    parser.add_argument("--groups", default="", help="comma-separated cgroup directories, one per worker")
     parser.add_argument(
-        "--elsewhere", type=float, default=0.0, help="seconds of sleep per sample, to simulate an accelerator"
+        "--groups", default="", help="comma-separated cgroup directories, one per worker"
+    )
+    parser.add_argument(
+        "--elsewhere",
+        type=float,
+        default=0.0,
+        help="seconds of sleep per sample, to simulate an accelerator",
     )
     parser.add_argument("--model", default="conv")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--slots", type=int, default=12)
-    parser.add_argument("--all-slow", action="store_true", help="all workers sleep as long as the third")
+    parser.add_argument(
+        "--all-slow", action="store_true", help="all workers sleep as long as the third"
+    )
     parser.add_argument("--ddp", action="store_true")
     args = parser.parse_args()
     torch.set_num_threads(1)

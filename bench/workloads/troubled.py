@@ -1,4 +1,7 @@
-"""The training script of `bench/monitor.py`. It simulates the fault in a control file: `WORKER FAULT [NUMBER]`."""
+"""The training script of `bench/monitor.py`.
+
+It simulates the fault in a control file: `WORKER FAULT [NUMBER]`.
+"""
 
 from __future__ import annotations
 

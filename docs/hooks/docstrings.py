@@ -18,7 +18,9 @@ class SphinxMarkup(griffe.Extension):
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
         """Convert the docstring of an object that Griffe has just loaded."""
         if obj.docstring is not None:
-            obj.docstring.value = _LITERAL_BLOCK.sub(_fence, _ROLE.sub(r"`\1`", obj.docstring.value))
+            obj.docstring.value = _LITERAL_BLOCK.sub(
+                _fence, _ROLE.sub(r"`\1`", obj.docstring.value)
+            )
 
 
 def _fence(block: re.Match[str]) -> str:

@@ -1,7 +1,8 @@
 """An MkDocs hook that generates the reference pages from the code.
 
-A page requests generated content with a sentence that `on_page_markdown` replaces. The output uses headings and
-definition lists, because wide tables are unreadable on a phone. This module imports neither MkDocs nor torch.
+A page requests generated content with a sentence that `on_page_markdown` replaces. The output uses
+headings and definition lists, because wide tables are unreadable on a phone. This module imports
+neither MkDocs nor torch.
 """
 
 from __future__ import annotations
@@ -26,8 +27,13 @@ from reknit.services.monitor import exporter, metrics
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Replace the markers in a page with generated Markdown. MkDocs calls this function for every page."""
-    marker = r"\*`make docs` generates the ([\w-]+) reference from the code, and inserts it here\.\*"
+    """Replace the markers in a page with generated Markdown.
+
+    MkDocs calls this function for every page.
+    """
+    marker = (
+        r"\*`make docs` generates the ([\w-]+) reference from the code, and inserts it here\.\*"
+    )
     return re.sub(marker, lambda match: "\n\n".join(GENERATORS[match[1]]()), markdown)
 
 
@@ -41,7 +47,10 @@ def _prose(text: str) -> str:
 
 
 def _paragraphs(text: str) -> Iterator[str]:
-    """Convert a docstring or help text to Markdown blocks. Indented and preformatted paragraphs become code."""
+    """Convert a docstring or help text to Markdown blocks.
+
+    Indented and preformatted paragraphs become code.
+    """
     for paragraph in filter(str.strip, inspect.cleandoc(text).partition("\f")[0].split("\n\n")):
         if paragraph.startswith(("\b", " ")) or "\n " in paragraph:
             code = textwrap.dedent(paragraph.removeprefix("\b").strip("\n"))
@@ -74,7 +83,11 @@ def _subcommands(group: Any, parent: Any, level: int) -> Iterator[str]:
             # The settings page describes the flags that `reknit run` generates from the settings.
             is_setting = context.command_path == "reknit run" and parameter.name in settings.NAMES
             if not is_setting and (record := parameter.get_help_record(context)):
-                term = record[0].partition(" <")[0] if parameter.param_type_name == "argument" else record[0]
+                term = (
+                    record[0].partition(" <")[0]
+                    if parameter.param_type_name == "argument"
+                    else record[0]
+                )
                 yield _definition(f"`{term}`", _prose(record[1]))
         if context.command_path == "reknit run":
             yield "For the flags of this command, see [Settings](settings.md)."
@@ -87,10 +100,18 @@ def all_settings() -> Iterator[str]:
     for title, group in settings.GROUPS.items():
         yield f"## {title if title == 'torchrun' else title.capitalize()} settings"
         yield _prose(re.sub(r" See docs/\S+", "", inspect.getdoc(group) or ""))
-        yield from (_setting(field) for field in dataclasses.fields(group) if field.metadata["modes"] == settings.BOTH)
+        yield from (
+            _setting(field)
+            for field in dataclasses.fields(group)
+            if field.metadata["modes"] == settings.BOTH
+        )
     for modes, title in MODE_SECTIONS.items():
         yield f"## {title}"
-        yield from (_setting(settings.about(name)) for name in settings.NAMES if settings.modes_of(name) == modes)
+        yield from (
+            _setting(settings.about(name))
+            for name in settings.NAMES
+            if settings.modes_of(name) == modes
+        )
 
 
 def _setting(field: dataclasses.Field[Any]) -> str:
@@ -129,23 +150,33 @@ def stable_events() -> Iterator[str]:
 
 
 def _struct(struct: type) -> Iterator[str]:
-    """Yield the docstring and fields of a struct. A field is described by the comments or the string next to it."""
+    """Yield the docstring and fields of a struct.
+
+    A field is described by the comments or the string next to it.
+    """
     yield from _paragraphs(struct.__doc__ or "")
     source = inspect.getsource(struct)
     lines, body = source.splitlines(), ast.parse(source).body[0].body
     for node, following in itertools.zip_longest(body, body[1:]):
         if isinstance(node, ast.AnnAssign):
-            above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), reversed(lines[: node.lineno - 1]))
+            above = itertools.takewhile(
+                lambda line: line.lstrip().startswith("#"), reversed(lines[: node.lineno - 1])
+            )
             comments = [*reversed(list(above)), lines[node.end_lineno - 1][node.end_col_offset :]]
             text = " ".join(comment.strip().removeprefix("#") for comment in comments)
             if isinstance(following, ast.Expr):
                 text += f" {ast.literal_eval(following.value)}"
-            yield f"- **`{ast.unparse(node.target)}`** (`{ast.unparse(node.annotation)}`) {_prose(text)}"
+            yield (
+                f"- **`{ast.unparse(node.target)}`** (`{ast.unparse(node.annotation)}`) "
+                f"{_prose(text)}"
+            )
 
 
 def internal_events() -> Iterator[str]:
     """Yield the name and summary of every event that is not stable."""
-    for event in sorted(set(events.Event.__subclasses__()) - set(events.STABLE_EVENTS), key=events.kind_of):
+    for event in sorted(
+        set(events.Event.__subclasses__()) - set(events.STABLE_EVENTS), key=events.kind_of
+    ):
         yield _definition(f"`{events.kind_of(event)}`", next(_paragraphs(event.__doc__ or ""), ""))
 
 
@@ -155,23 +186,32 @@ def alerts() -> Iterator[str]:
     for name, variants in itertools.groupby(definitions, key=lambda alert: alert.name):
         yield f"## {name}"
         for alert in variants:
-            term = f"**{alert.severity.capitalize()}**" + (f", variant `{alert.variant}`" if alert.variant else "")
+            term = f"**{alert.severity.capitalize()}**" + (
+                f", variant `{alert.variant}`" if alert.variant else ""
+            )
             yield _definition(term, _prose(alert.description), f"*Action:* {_prose(alert.action)}")
 
 
 def all_metrics() -> Iterator[str]:
     """Yield the type, labels and help text of every Prometheus metric.
 
-    The monitor defines a metric in the call that records it, so this function reads those calls from the source.
+    The monitor defines a metric in the call that records it, so this function reads those calls
+    from the source.
     """
     entries: dict[str, str] = {}
     for module in (metrics, exporter):
         nodes = ast.walk(ast.parse(inspect.getsource(module)))
         variables: dict[str, ast.expr] = {}  # The latest assignment to each name, in source order.
-        for node in sorted((n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno):
+        for node in sorted(
+            (n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno
+        ):
             if isinstance(node, ast.Assign):
                 variables[ast.unparse(node.targets[0])] = node.value
-            elif isinstance(node.func, ast.Attribute) and node.func.attr in {"gauge", "counter", "histogram"}:
+            elif isinstance(node.func, ast.Attribute) and node.func.attr in {
+                "gauge",
+                "counter",
+                "histogram",
+            }:
                 entries.setdefault(*_metric(node.func.attr, node, variables))
     for name, text in sorted(entries.items()):
         yield f"`{name}`\n:   {text}"
@@ -184,7 +224,9 @@ def _metric(kind: str, call: ast.Call, variables: dict[str, ast.expr]) -> tuple[
     name = f"reknit_{ast.literal_eval(call.args[0])}" + ("_total" if kind == "counter" else "")
     labels: list[str] = []
     for keyword in call.keywords:
-        labels += [keyword.arg] if keyword.arg else map(ast.literal_eval, resolve(keyword.value).keys)
+        labels += (
+            [keyword.arg] if keyword.arg else map(ast.literal_eval, resolve(keyword.value).keys)
+        )
     details = f"{kind.capitalize()}. Labels: {', '.join(f'`{label}`' for label in labels)}."
     return name, f"{_prose(ast.literal_eval(resolve(call.args[2])))}<br><small>{details}</small>"
 

@@ -1,7 +1,8 @@
 """Train on a Ray cluster: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS].
 
-This process runs the control plane and creates one actor per node, up to the job's maximum. Pending actors make Ray's
-autoscaler add machines. An actor whose machine is drained or lost is replaced. See docs/how-to/ray.md.
+This process runs the control plane and creates one actor per node, up to the job's maximum. Pending
+actors make Ray's autoscaler add machines. An actor whose machine is drained or lost is replaced.
+See docs/how-to/ray.md.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ def reknit(*arguments: str) -> list[str]:
 def draining_nodes() -> set[str]:
     """Return the IDs of the nodes that Ray is draining.
 
-    This is the only use of Ray's private API, which has no public equivalent. The `ray` extra in pyproject.toml limits
-    Ray's version for that reason. Run tests/e2e/infra/test_ray.py before raising the limit.
+    This is the only use of Ray's private API, which has no public equivalent. The `ray` extra in
+    pyproject.toml limits Ray's version for that reason. Run tests/e2e/infra/test_ray.py before
+    raising the limit.
     """
     return set(ray._private.state.state.get_draining_nodes())  # noqa: SLF001
 
@@ -51,7 +53,8 @@ class Node:
         files["--nats"].write_bytes(endpoint)
         files["--nats"].chmod(0o600)
         files["--secret-file"].write_text(secret)
-        # Ray sets this variable from the actor's CPUs, but results depend on the thread count. Use --threads instead.
+        # Ray sets this variable from the actor's CPUs, but results depend on the thread count. Use
+        # --threads instead.
         os.environ.pop("OMP_NUM_THREADS", None)
         flags = [f"{flag}={file}" for flag, file in files.items()]
         self._process = subprocess.Popen(reknit("run", *flags, *arguments))
@@ -73,17 +76,24 @@ class Node:
 
 def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threading.Event) -> int:
     """Maintain one actor per node until the run finishes, and return the run's exit code."""
-    flags = [f"--job={args.job}", f"--nnodes={args.nnodes}", f"--nproc-per-node={args.gpus or args.cpus}"]
+    flags = [
+        f"--job={args.job}",
+        f"--nnodes={args.nnodes}",
+        f"--nproc-per-node={args.gpus or args.cpus}",
+    ]
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
     flags += ["--rdzv-conf=join_timeout=0"]  # An actor may wait hours for its resources.
     max_nodes = convert(args.nnodes, NodeRange).most
-    # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the nodes' exit codes.
+    # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the
+    # nodes' exit codes.
     pending, placed, codes = {}, set(), []
     while placed or not (codes or stop.is_set()):
         draining = draining_nodes()
         while len(pending) < max_nodes and not (codes or stop.is_set()):
             arguments = [*flags, f"--node=ray-{secrets.token_hex(3)}", *args.run]
-            actor = Node.options(num_cpus=args.cpus, num_gpus=args.gpus).remote(arguments, endpoint, secret)
+            actor = Node.options(num_cpus=args.cpus, num_gpus=args.gpus).remote(
+                arguments, endpoint, secret
+            )
             pending[actor.poll.remote(draining, stop=False)] = actor
         time.sleep(0.25)
         for result in ray.wait(list(pending), num_returns=len(pending), timeout=0)[0]:
@@ -102,8 +112,11 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
             ray.kill(actor)
             if not preempted and code >= 0:
                 codes.append(code)
-                # Cancel the unscheduled actors. They would start on the freed resources and resume a stopped run.
-                for waiting in [reference for reference, other in pending.items() if other not in placed]:
+                # Cancel the unscheduled actors. They would start on the freed resources and resume
+                # a stopped run.
+                for waiting in [
+                    reference for reference, other in pending.items() if other not in placed
+                ]:
                     ray.kill(pending.pop(waiting))
     return 128 + signal.SIGTERM if stop.is_set() else max(codes)
 
@@ -111,20 +124,33 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
 def main() -> int:
     """Start the control plane, run the job, and stop the control plane."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--job", required=True, help="Job name. Repeat the command with the same name to resume a run.")
+    parser.add_argument(
+        "--job",
+        required=True,
+        help="Job name. Repeat the command with the same name to resume a run.",
+    )
     parser.add_argument("--nnodes", required=True, metavar="MIN:MAX")
-    parser.add_argument("--cpus", type=int, default=1, help="CPUs per node. Without GPUs, each CPU runs one worker.")
-    parser.add_argument("--gpus", type=int, default=0, help="GPUs per node. Each GPU runs one worker.")
-    parser.add_argument("run", nargs="+", help="Flags, script and script arguments for `reknit run`.")
+    parser.add_argument(
+        "--cpus", type=int, default=1, help="CPUs per node. Without GPUs, each CPU runs one worker."
+    )
+    parser.add_argument(
+        "--gpus", type=int, default=0, help="GPUs per node. Each GPU runs one worker."
+    )
+    parser.add_argument(
+        "run", nargs="+", help="Flags, script and script arguments for `reknit run`."
+    )
     args = parser.parse_args()
     ray.init(address="auto")
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
-    # A separate state directory gives the job its own control plane, so stopping it affects no other job.
+    # A separate state directory gives the job its own control plane, so stopping it affects no
+    # other job.
     home = Home(Home.at(os.environ.get("REKNIT_HOME", "")).root / "ray" / args.job)
     if home.up.controlled:
-        parser.error(f"job {args.job} is already running on this machine; stop it or choose a different name")
+        parser.error(
+            f"job {args.job} is already running on this machine; stop it or choose a different name"
+        )
     home.up.endpoint_file.unlink(missing_ok=True)
     home.job(args.job).make()
     # Create separate keys for this job, because one credentials file is sent through Ray.
@@ -140,7 +166,11 @@ def main() -> int:
                     return control_plane.returncode
                 time.sleep(0.1)
             home.job(args.job).save_endpoint(endpoint)
-            print(f"to see the job's status, run on this machine: REKNIT_HOME={home.root} reknit status", flush=True)  # noqa: T201
+            print(
+                f"to see the job's status, run on this machine: REKNIT_HOME={home.root} reknit "
+                "status",
+                flush=True,
+            )  # noqa: T201
             file = home.up.endpoint_file
             if endpoint.key:
                 with authority.editing(home.secure) as keys:

@@ -1,4 +1,7 @@
-"""The checkpoint service's process. It runs the decision logic, and deletes checkpoints in storage."""
+"""The checkpoint service's process.
+
+It runs the decision logic, and deletes checkpoints in storage.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ def main() -> None:
     """Run the service until SIGTERM."""
     service = Service(
         name=NAME,
-        about="tracks checkpoint requests, and deletes old checkpoints and the files of interrupted saves",
+        about=(
+            "tracks checkpoint requests, and deletes old checkpoints and the files of "
+            "interrupted saves"
+        ),
         initial=CheckpointState,
         decide=decide,
         areas=("job", "checkpoint"),
@@ -61,4 +67,6 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
         )
         return
     for checkpoint, reason in deleted.items():
-        await bus.publish(job, CheckpointDeleted(checkpoint=checkpoint, reason=reason), id=f"{checkpoint}-deleted")
+        await bus.publish(
+            job, CheckpointDeleted(checkpoint=checkpoint, reason=reason), id=f"{checkpoint}-deleted"
+        )

@@ -63,12 +63,16 @@ def clean_up_checkpoints(
         return {}
     directories = {parsed: path for path in entries if (parsed := parse_directory(path.name))}
     listed = [_pin_if_requested(item, catalog) for item in list_manifests(root, job)]
-    # A term that begins after this check inherits everything in the listing, including the checkpoints that are kept.
+    # A term that begins after this check inherits everything in the listing, including the
+    # checkpoints that are kept.
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
     committed = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
-    # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be saving until then.
-    ended_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {run}
+    # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be
+    # saving until then.
+    ended_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {
+        run
+    }
     owners = {run_of(checkpoint) for _, checkpoint in directories if checkpoint not in committed}
     owners.update(filter(None, (run_of_saver_claim(path.name) for path in entries)))
     ended_runs |= _fenced_runs(records, term, among=owners - ended_runs - {run})
@@ -78,10 +82,16 @@ def clean_up_checkpoints(
             committed.add(checkpoint)
             continue
         owner = run_of(checkpoint)
-        is_abandoned = catalog.is_abandoned(checkpoint, step) if owner == run else owner in ended_runs
+        is_abandoned = (
+            catalog.is_abandoned(checkpoint, step) if owner == run else owner in ended_runs
+        )
         if is_abandoned:
             _remove_uncommitted(path)
-    deleted = {checkpoint: "its files are missing" for checkpoint in catalog.kept if checkpoint not in committed}
+    deleted = {
+        checkpoint: "its files are missing"
+        for checkpoint in catalog.kept
+        if checkpoint not in committed
+    }
     expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
     expired += tuple(find_expired_abandoned(listed, run=run, keep=keep))
     if expired:
@@ -91,7 +101,8 @@ def clean_up_checkpoints(
     for path, manifest, reason in expired:
         if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
-        with contextlib.suppress(CheckpointError):  # Another service instance may have deleted it first.
+        # Another service instance may have deleted it first.
+        with contextlib.suppress(CheckpointError):
             delete(path)
         deleted[manifest.checkpoint] = reason
     for (_, checkpoint), path in directories.items():
@@ -108,7 +119,10 @@ def _pin_if_requested(item: Listed, catalog: Catalog) -> Listed:
 
 
 def _fenced_runs(records: RunRecords, term: int | None, among: Collection[str]) -> set[str]:
-    """Return the runs that can no longer commit. Their files may be the reason why the disk is full."""
+    """Return the runs that can no longer commit.
+
+    Their files may be the reason why the disk is full.
+    """
     return set() if term is None else records.runs_before(term, among)
 
 
@@ -121,6 +135,7 @@ def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) 
 def _remove_uncommitted(path: StoragePath) -> None:
     remove_reports(path)
     remove_leftover_files(path, frozenset())
-    (path / MANIFEST).unlink(missing_ok=True)  # A delayed writer may have committed the files meanwhile.
+    # A delayed writer may have committed the files meanwhile.
+    (path / MANIFEST).unlink(missing_ok=True)
     remove_step_record(path)
     remove_directory(path)

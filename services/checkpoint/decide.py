@@ -1,11 +1,19 @@
-"""Decides when the checkpoint service cleans up or repeats a request. Its state is derived from the event log."""
+"""Decides when the checkpoint service cleans up or repeats a request.
+
+Its state is derived from the event log.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
-from reknit.checkpoint.manifest import generation_of, is_final_checkpoint, is_saver_checkpoint, run_of
+from reknit.checkpoint.manifest import (
+    generation_of,
+    is_final_checkpoint,
+    is_saver_checkpoint,
+    run_of,
+)
 from reknit.events import (
     CheckpointCommitted,
     CheckpointDeleted,
@@ -28,7 +36,8 @@ class Catalog:
     kept: tuple[str, ...] = ()  # The IDs of the committed checkpoints that have not been deleted.
     committed: CheckpointCommitted | None = None  # The latest commit.
     failed: CheckpointFailed | None = None  # The latest failure since then.
-    history: History = dataclasses.field(default_factory=History)  # Its pending rollbacks need their checkpoints.
+    # Its pending rollbacks need their checkpoints.
+    history: History = dataclasses.field(default_factory=History)
 
     def is_abandoned(self, checkpoint: str, step: int) -> bool:
         """Return whether a checkpoint of this run that has no manifest is no longer needed."""
@@ -58,7 +67,8 @@ class CheckpointState:
     catalog: Catalog = Catalog()
     needs_cleanup: bool = True
     request: CheckpointRequested | None = None  # The latest request, until a commit fulfills it.
-    repetition: Publication | None = None  # That request for restarted workers, until it is published.
+    # That request for restarted workers, until it is published.
+    repetition: Publication | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,11 +92,18 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
     state = _track_request(state, spec.run, input_)
     if isinstance(input_.event, Event):
         changed = history.with_event(state.catalog.history, spec.run, input_.event)
-        state = dataclasses.replace(state, catalog=dataclasses.replace(state.catalog, history=changed))
+        state = dataclasses.replace(
+            state, catalog=dataclasses.replace(state.catalog, history=changed)
+        )
     if not input_.live:
         return Decision(state)
     cleanup = Cleanup(
-        spec.checkpoint_dir, spec.run, spec.checkpoint_keep, spec.keep_best, state.catalog, spec.keep_every
+        spec.checkpoint_dir,
+        spec.run,
+        spec.checkpoint_keep,
+        spec.keep_best,
+        state.catalog,
+        spec.keep_every,
     )
     return Decision(
         dataclasses.replace(state, needs_cleanup=False, repetition=None),
@@ -103,11 +120,17 @@ def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> Ch
     if (request := state.request) is None:
         return state
     match event:
-        case CheckpointCommitted() if run_of(event.checkpoint) == run and event.step >= request.at_step:
+        case CheckpointCommitted() if (
+            run_of(event.checkpoint) == run and event.step >= request.at_step
+        ):
             return dataclasses.replace(state, request=None, repetition=None)
         case CheckpointRestored() | MilestoneReached(milestone="restore") if event.run == run:
-            repeated = CheckpointRequested(at_step=max(request.at_step, event.step + 1), reason=request.reason)
-            return dataclasses.replace(state, repetition=Publication(repeated, id=f"request/{run}/{input_.seq}"))
+            repeated = CheckpointRequested(
+                at_step=max(request.at_step, event.step + 1), reason=request.reason
+            )
+            return dataclasses.replace(
+                state, repetition=Publication(repeated, id=f"request/{run}/{input_.seq}")
+            )
     return state
 
 
@@ -119,7 +142,9 @@ def _apply(state: CheckpointState, event: object) -> CheckpointState:
             return CheckpointState(state.job, event)
         case JobFinished() if lifecycle.is_run_end(event, run, over=state.over):
             return dataclasses.replace(state, over=True)
-        case CheckpointCommitted() if run_of(event.checkpoint) == run and event.checkpoint not in catalog.kept:
+        case CheckpointCommitted() if (
+            run_of(event.checkpoint) == run and event.checkpoint not in catalog.kept
+        ):
             catalog = Catalog((*catalog.kept, event.checkpoint), event, history=catalog.history)
             return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
         case CheckpointFailed() if run_of(event.checkpoint) == run:
@@ -128,6 +153,8 @@ def _apply(state: CheckpointState, event: object) -> CheckpointState:
                 catalog = dataclasses.replace(catalog, failed=event)
                 return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
         case CheckpointDeleted():
-            kept = tuple(checkpoint for checkpoint in catalog.kept if checkpoint != event.checkpoint)
+            kept = tuple(
+                checkpoint for checkpoint in catalog.kept if checkpoint != event.checkpoint
+            )
             return dataclasses.replace(state, catalog=dataclasses.replace(catalog, kept=kept))
     return state

@@ -1,7 +1,7 @@
 """Decides which workers and nodes take part in a job.
 
-This covers the admission of joining workers, the quorum that a ring needs to start and to run, the list of hosts,
-and the number of workers on each node.
+This covers the admission of joining workers, the quorum that a ring needs to start and to run, the
+list of hosts, and the number of workers on each node.
 """
 
 from __future__ import annotations
@@ -23,20 +23,25 @@ from .state import LocalObservations, LogState, Node, Worker
 from .topology import natural_sort_key
 
 # ------------------------------------------------------------------------------------------------------ Joining workers
-# While a ring is running and a member has the training state, a joining worker syncs outside the ring. The worker is
-# admitted only after it has published `worker.caught_up`, so the ring never waits for it. Without such a ring (at the
-# start, while paused, or after all state was lost), all registered workers are admitted and sync inside the ring.
+# While a ring is running and a member has the training state, a joining worker syncs outside the
+# ring. The worker is admitted only after it has published `worker.caught_up`, so the ring never
+# waits for it. Without such a ring (at the start, while paused, or after all state was lost), all
+# registered workers are admitted and sync inside the ring.
 #
 # Workers of a quarantined node wait, unless the run cannot continue without them.
 
 
-JOIN_WINDOW = 0.1  # Seconds to wait for more joining workers, so that one membership change admits them all.
+# Seconds to wait for more joining workers, so that one membership change admits them all.
+JOIN_WINDOW = 0.1
 JOIN_SYNC_WINDOW = 1.0  # Replaces `JOIN_WINDOW` while other joining workers are still syncing.
 QUIET_AFTER_WORLD = 0.3  # Minimum seconds between a membership change and the next admission.
 
 
 def waiting_workers(log_state: LogState) -> tuple[Worker, ...]:
-    """Return the workers that are waiting to join the job, in arrival order. Empty if the run is ending."""
+    """Return the workers that are waiting to join the job, in arrival order.
+
+    Empty if the run is ending.
+    """
     if log_state.completed() or log_state.stop is not None:
         return ()
     return tuple(w for w in log_state.waiting if not log_state.is_leaving(w.member("active")))
@@ -47,19 +52,23 @@ def workers_to_admit(
 ) -> tuple[Worker, ...]:
     """Return the workers that the next membership change admits, in arrival order.
 
-    While a ring is running, a worker must have caught up, and must be neither quarantined nor suspect. An unresponsive
-    worker would stall the ring as soon as it was admitted.
+    While a ring is running, a worker must have caught up, and must be neither quarantined nor
+    suspect. An unresponsive worker would stall the ring as soon as it was admitted.
     """
     workers = waiting_workers(log_state)
     if not log_state.has_state_source(gone):
         return workers
     quarantined = quarantined_nodes(log_state, local, now)
     return tuple(
-        w for w in workers if w.current and w.node not in quarantined and not is_suspect(log_state, local, w, now)
+        w
+        for w in workers
+        if w.current and w.node not in quarantined and not is_suspect(log_state, local, w, now)
     )
 
 
-def quarantined_nodes(log_state: LogState, local: LocalObservations, now: float) -> dict[str, Quarantine]:
+def quarantined_nodes(
+    log_state: LogState, local: LocalObservations, now: float
+) -> dict[str, Quarantine]:
     """Return the nodes whose new workers are currently not admitted, each with its quarantine."""
     return active_quarantines(log_state.dampers, now + local.ahead)
 
@@ -69,10 +78,16 @@ def quarantined_with_waiting_workers(
 ) -> dict[str, Quarantine]:
     """Return the quarantined nodes that have workers waiting for admission."""
     waiting = {w.node for w in waiting_workers(log_state)}
-    return {node: why for node, why in quarantined_nodes(log_state, local, now).items() if node in waiting}
+    return {
+        node: why
+        for node, why in quarantined_nodes(log_state, local, now).items()
+        if node in waiting
+    }
 
 
-def admissible_workers(log_state: LogState, local: LocalObservations, now: float) -> tuple[Worker, ...]:
+def admissible_workers(
+    log_state: LogState, local: LocalObservations, now: float
+) -> tuple[Worker, ...]:
     """Return the waiting workers whose nodes are not quarantined, in arrival order."""
     quarantined = quarantined_nodes(log_state, local, now)
     return tuple(w for w in waiting_workers(log_state) if w.node not in quarantined)
@@ -80,7 +95,11 @@ def admissible_workers(log_state: LogState, local: LocalObservations, now: float
 
 def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker, ...]:
     """Return the joining workers that have not caught up yet, in arrival order."""
-    return tuple(w for w in waiting_workers(log_state) if not w.current) if log_state.has_state_source(gone) else ()
+    return (
+        tuple(w for w in waiting_workers(log_state) if not w.current)
+        if log_state.has_state_source(gone)
+        else ()
+    )
 
 
 def is_admission_due(local: LocalObservations, now: float, *, others: bool) -> bool:
@@ -106,8 +125,9 @@ def is_suspect(log_state: LogState, local: LocalObservations, worker: Worker, no
 
 
 # ------------------------------------------------------------------------------------------------------ Quorum and size
-# A ring starts when all expected workers have registered, or when the minimum number of nodes is present and
-# `last_call` has expired. This applies at the start of a run, and again after all members were lost.
+# A ring starts when all expected workers have registered, or when the minimum number of nodes is
+# present and `last_call` has expired. This applies at the start of a run, and again after all
+# members were lost.
 
 
 def nodes_of(members: Collection[Member] | Collection[Worker]) -> frozenset[str]:
@@ -117,7 +137,11 @@ def nodes_of(members: Collection[Member] | Collection[Worker]) -> frozenset[str]
 
 def has_quorum(log_state: LogState, members: Collection[Member] | Collection[Worker]) -> bool:
     """Return whether the workers span at least the job's minimum number of nodes."""
-    return log_state.spec is not None and len(members) > 0 and len(nodes_of(members)) >= log_state.spec.min_nodes
+    return (
+        log_state.spec is not None
+        and len(members) > 0
+        and len(nodes_of(members)) >= log_state.spec.min_nodes
+    )
 
 
 def has_starting_workers(log_state: LogState) -> bool:
@@ -135,34 +159,54 @@ def _is_complete(log_state: LogState, workers: Collection[Worker]) -> bool:
     spec = log_state.spec
     if spec is None or not workers:
         return False
-    if log_state.world is not None and log_state.world.status == "paused" and log_state.has_committed:
+    if (
+        log_state.world is not None
+        and log_state.world.status == "paused"
+        and log_state.has_committed
+    ):
         # All members were lost. Only the nodes that are still present will start new workers.
         present = [node for node in log_state.nodes.values() if not node.left]
-        return len(workers) >= sum(node.nproc for node in present) > 0 or len(workers) >= log_state.max_active
+        return (
+            len(workers) >= sum(node.nproc for node in present) > 0
+            or len(workers) >= log_state.max_active
+        )
     refused = {worker for worker, _ in log_state.refusals} - {w.worker for w in workers}
     return len(workers) + len(refused) >= log_state.max_active + spec.spares
 
 
-def may_start(log_state: LogState, local: LocalObservations, workers: Collection[Worker], now: float) -> bool:
+def may_start(
+    log_state: LogState, local: LocalObservations, workers: Collection[Worker], now: float
+) -> bool:
     """Return whether enough workers have registered for training to start now."""
     if not has_quorum(log_state, workers) or log_state.spec is None:
         return False
     since = local.ready_since
-    return _is_complete(log_state, workers) or (since is not None and now - since >= log_state.spec.last_call)
+    return _is_complete(log_state, workers) or (
+        since is not None and now - since >= log_state.spec.last_call
+    )
 
 
-def members_without(log_state: LogState, gone: Collection[str], *, joiners: Sequence[Worker]) -> tuple[Member, ...]:
+def members_without(
+    log_state: LogState, gone: Collection[str], *, joiners: Sequence[Worker]
+) -> tuple[Member, ...]:
     """Return the workers of the next ring, in order, after removing `gone` and adding `joiners`."""
     stay = [m for m in log_state.members if m.worker not in gone]
     if not stay:
         return first_order(joiners, log_state.max_active, topology.build_topology(log_state))
     current = {w.worker for w in log_state.workers.values() if w.current}
     return next_order(
-        log_state.members, gone, joiners, log_state.max_active, current, topology=topology.build_topology(log_state)
+        log_state.members,
+        gone,
+        joiners,
+        log_state.max_active,
+        current,
+        topology=topology.build_topology(log_state),
     )
 
 
-def status_of(log_state: LogState, members: Collection[Member]) -> tuple[Literal["running", "paused"], str]:
+def status_of(
+    log_state: LogState, members: Collection[Member]
+) -> tuple[Literal["running", "paused"], str]:
     """Return whether the job can run with these workers or must pause and, if it pauses, what it waits for."""
     spec = log_state.spec
     if (
@@ -178,11 +222,14 @@ def status_of(log_state: LogState, members: Collection[Member]) -> tuple[Literal
 def needs_final_checkpoint(log_state: LogState, members: Collection[Member]) -> bool:
     """Return whether a leaving worker has training progress that no checkpoint contains yet.
 
-    Training then continues until the checkpoint is written, even below the minimum number of nodes. This is safe
-    because results do not depend on the number of nodes.
+    Training then continues until the checkpoint is written, even below the minimum number of nodes.
+    This is safe because results do not depend on the number of nodes.
     """
     known = ((m, log_state.workers.get(m.worker)) for m in members)
-    return any(w is not None and w.incarnation == m.incarnation and w.leaving and w.unsaved for m, w in known)
+    return any(
+        w is not None and w.incarnation == m.incarnation and w.leaving and w.unsaved
+        for m, w in known
+    )
 
 
 def _describe_awaited(spec: JobSubmitted, members: Collection[Member]) -> str:
@@ -198,15 +245,17 @@ def _describe_awaited(spec: JobSubmitted, members: Collection[Member]) -> str:
 def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -> dict[str, int]:
     """Return the number of workers that each node should run; empty without a scale request or a host list.
 
-    After a scale request, workers are distributed evenly over the nodes, within the limits of the host list. Otherwise
-    each node runs the number of workers that the host list specifies. The result depends only on the event log, so that
-    two service instances never publish conflicting targets. ``lift_temporary`` ignores the temporary restrictions of
-    the world size.
+    After a scale request, workers are distributed evenly over the nodes, within the limits of the
+    host list. Otherwise each node runs the number of workers that the host list specifies. The
+    result depends only on the event log, so that two service instances never publish conflicting
+    targets. ``lift_temporary`` ignores the temporary restrictions of the world size.
     """
     if log_state.spec is None or (log_state.scaled is None and not log_state.hosts):
         return {}
     if log_state.scaled is None:
-        return {node: count for node, count in _host_capacities(log_state).items() if count is not None}
+        return {
+            node: count for node, count in _host_capacities(log_state).items() if count is not None
+        }
     capacities = _healthy_capacities(log_state)
     if not capacities:
         return {}
@@ -221,22 +270,29 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     if log_state.scaled_for and log_state.mode == "restart":
         return _whole_nodes(log_state, log_state.scaled, capacities, limits)
     if log_state.mode == "restart":
-        # The remaining nodes do not take over the ranks of a lost node, because they may have no GPUs for them.
+        # The remaining nodes do not take over the ranks of a lost node, because they may have no
+        # GPUs for them.
         for name, limit in capacities.items():
             if limit is None:
                 capacities[name] = max(log_state.nodes[name].nproc, log_state.scaled_per_node)
-    return _distribute_usable(log_state.scaled + log_state.spec.spares, capacities, log_state.spec, limits)
+    return _distribute_usable(
+        log_state.scaled + log_state.spec.spares, capacities, log_state.spec, limits
+    )
 
 
 def largest_share(log_state: LogState, workers: int) -> int:
     """Return the most workers that one node runs if ``workers`` are distributed over the present nodes."""
-    return max(distribute_workers(workers, _healthy_capacities(log_state)).values(), default=workers)
+    return max(
+        distribute_workers(workers, _healthy_capacities(log_state)).values(), default=workers
+    )
 
 
 def _healthy_capacities(log_state: LogState) -> dict[str, int | None]:
     # A node whose agent has died counts as present until a timeout, but it cannot run its share.
     faulty = log_state.attempts.unhealthy | log_state.attempts.dead_agents
-    return {node: limit for node, limit in _host_capacities(log_state).items() if node not in faulty}
+    return {
+        node: limit for node, limit in _host_capacities(log_state).items() if node not in faulty
+    }
 
 
 def _whole_nodes(
@@ -275,15 +331,18 @@ def _distribute_usable(
 
 
 # -------------------------------------------------------------------------------------------------------- The host list
-# Nodes that are not on the host list are drained, unless the list is ambiguous. An unresolved hostname could belong to
-# any node whose own name was not removed from the list. A list that matches no current node is probably premature or
-# meant for a different cluster.
+# Nodes that are not on the host list are drained, unless the list is ambiguous. An unresolved
+# hostname could belong to any node whose own name was not removed from the list. A list that
+# matches no current node is probably premature or meant for a different cluster.
 
 
 def match_hosts(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[str, Node]:
     """Return the nodes, each annotated with its entry in the host list."""
     listed = host_list.HostIndex(hosts)
-    return {name: _on(node, listed.find(node.node, node.host, node.labels)) for name, node in nodes.items()}
+    return {
+        name: _on(node, listed.find(node.node, node.host, node.labels))
+        for name, node in nodes.items()
+    }
 
 
 def _on(node: Node, host: ListedHost | None) -> Node:
@@ -328,11 +387,16 @@ def _host_capacities(log_state: LogState) -> dict[str, int | None]:
 
 
 def distribute_workers(workers: int, capacities: Mapping[str, int | None]) -> dict[str, int]:
-    """Distribute workers evenly over nodes, up to each node's capacity. Earlier nodes get the remainder."""
+    """Distribute workers evenly over nodes, up to each node's capacity.
+
+    Earlier nodes get the remainder.
+    """
     counts = dict.fromkeys(capacities, 0)
     left = workers
     while left > 0:
-        open_ = [node for node, limit in capacities.items() if limit is None or counts[node] < limit]
+        open_ = [
+            node for node, limit in capacities.items() if limit is None or counts[node] < limit
+        ]
         if not open_:
             break
         # At this point, all nodes with free capacity have the same number of workers.

@@ -79,7 +79,10 @@ class TcpProber:
             await bus.publish(job, out.event, id=out.id)
         except ReknitError as problem:
             _log.warning(
-                "failed to publish the result of a TCP probe", job=job, worker=probe.worker, reason=str(problem)
+                "failed to publish the result of a TCP probe",
+                job=job,
+                worker=probe.worker,
+                reason=str(problem),
             )
 
 
@@ -87,8 +90,8 @@ async def check(address: str) -> tuple[bool, str] | None:
     """Probe an address by connecting to it repeatedly.
 
     Returns:
-        ``None`` if no attempt failed or the address is invalid. Otherwise ``(refused, error)``, where ``refused`` is
-        True if the port is closed and False if the host is unreachable.
+        ``None`` if no attempt failed or the address is invalid. Otherwise ``(refused, error)``,
+        where ``refused`` is True if the port is closed and False if the host is unreachable.
     """
     try:
         host, port = split(address)

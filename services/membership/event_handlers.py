@@ -1,7 +1,8 @@
 """Applies the events of a job's log to `LogState`.
 
-The result depends only on the events, their order and their broker timestamps, so every reader of the log derives
-the same state. Events of another run, of a terminated incarnation or of an earlier generation change nothing.
+The result depends only on the events, their order and their broker timestamps, so every reader of
+the log derives the same state. Events of another run, of a terminated incarnation or of an earlier
+generation change nothing.
 """
 
 from __future__ import annotations
@@ -94,16 +95,24 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
 def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     change = frozen.replace
     match event:
-        case JobSubmitted() if lifecycle.is_run_start(event, log_state.run, over=log_state.over is not None):
+        case JobSubmitted() if lifecycle.is_run_start(
+            event, log_state.run, over=log_state.over is not None
+        ):
             return _submitted(log_state, event)
         case JobScaled():
             log_state = change(log_state, scale_seq=max(seq, log_state.scale_seq))
             workers = max(0, event.workers)
             per_node = admission.largest_share(log_state, workers)
-            scaled = change(log_state, scaled=workers, scaled_for=event.alert, scaled_per_node=per_node)
+            scaled = change(
+                log_state, scaled=workers, scaled_for=event.alert, scaled_per_node=per_node
+            )
             return remediation.mark_requested(scaled, event) if log_state.open else log_state
         case HostsListed() if log_state.open and event.run == log_state.run:
-            return change(log_state, hosts=event.hosts, nodes=admission.match_hosts(log_state.nodes, event.hosts))
+            return change(
+                log_state,
+                hosts=event.hosts,
+                nodes=admission.match_hosts(log_state.nodes, event.hosts),
+            )
         case DrainRequested():
             return _drain(change(log_state, drain_seq=max(seq, log_state.drain_seq)), event)
         case Alert() if log_state.open:
@@ -112,45 +121,68 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             return change(log_state, stop=event)
         case JobInexact() if event.run == log_state.run:
             return change(
-                log_state, inexact_announced=log_state.inexact_announced | {(event.worker, event.incarnation)}
+                log_state,
+                inexact_announced=log_state.inexact_announced | {(event.worker, event.incarnation)},
             )
-        case JobFinished() if lifecycle.is_run_end(event, log_state.run, over=log_state.over is not None):
+        case JobFinished() if lifecycle.is_run_end(
+            event, log_state.run, over=log_state.over is not None
+        ):
             return change(log_state, over=event)
         case AgentJoined() if event.run == log_state.run:
             return _node_joined(log_state, event, seq)
         case AgentLeft():
             return _node_left(log_state, event)
-        case NodeReady(run=log_state.run):  # An abridged replay omits the `worker.started` events of an old spare.
+        # An abridged replay omits the `worker.started` events of an old spare.
+        case NodeReady(run=log_state.run):
             return mark_node_found(log_state, event.node)
         case NodeQuarantined() if event.run == log_state.run:
             return change(
                 log_state,
-                announced_quarantines=put(log_state.announced_quarantines, (event.node, event.cause), event.until),
+                announced_quarantines=put(
+                    log_state.announced_quarantines, (event.node, event.cause), event.until
+                ),
             )
         case RingBroken() if event.generation == log_state.generation:
             return _broken(log_state, event)
-        case RingRecovered() if event.generation == log_state.generation and log_state.world is not None:
+        case RingRecovered() if (
+            event.generation == log_state.generation and log_state.world is not None
+        ):
             # An abridged replay omits the ledger record of this step.
             return _committed(_reset_link_history(log_state), event.step)
         case StepsCommitted() if event.run == log_state.run:
-            log_state = _reset_link_history(log_state) if event.generation == log_state.generation else log_state
-            return _committed(change(log_state, worked_seconds=_worked_seconds(log_state, event)), event.last)
+            log_state = (
+                _reset_link_history(log_state)
+                if event.generation == log_state.generation
+                else log_state
+            )
+            return _committed(
+                change(log_state, worked_seconds=_worked_seconds(log_state, event)), event.last
+            )
         case CheckpointRestored() if event.run == log_state.run:
             return _restored(log_state, event)
         case WorldChanged():
             return _world(log_state, event, seq)
         case TargetsSet():
             log_state = change(log_state, targets_seq=max(seq, log_state.targets_seq))
-            return change(log_state, targets=event.targets) if event.run == log_state.run else log_state
+            return (
+                change(log_state, targets=event.targets)
+                if event.run == log_state.run
+                else log_state
+            )
     return _apply_worker_event(log_state, event, seq)
 
 
 def _committed(log_state: LogState, step: int) -> LogState:
-    return frozen.replace(log_state, has_committed=True, committed=max(log_state.committed, step + 1))
+    return frozen.replace(
+        log_state, has_committed=True, committed=max(log_state.committed, step + 1)
+    )
 
 
 def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
-    """Return the duration of the run's steps. That of the steps before the first known record is an estimate."""
+    """Return the duration of the run's steps.
+
+    That of the steps before the first known record is an estimate.
+    """
     if log_state.worked_seconds:
         return log_state.worked_seconds + record.seconds
     earlier_steps = max(0, record.first - log_state.base)
@@ -159,7 +191,8 @@ def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
 
 
 def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
-    # The generation is a fencing token for all runs of the job, so it carries over. The members do not.
+    # The generation is a fencing token for all runs of the job, so it carries over. The members do
+    # not.
     return LogState(
         spec=event,
         mode=event.mode,
@@ -176,13 +209,16 @@ def _submitted(log_state: LogState, event: JobSubmitted) -> LogState:
 def _drain(log_state: LogState, event: DrainRequested) -> LogState:
     if not log_state.open:
         return log_state
-    log_state, target = remediation.mark_requested(log_state, event), event.target
+    log_state = remediation.mark_requested(log_state, event)
+    target = event.target
     if event.replace:
         return remediation.record_replacement(log_state, target)
     node = log_state.nodes.get(target)
     if node is None:
         return frozen.replace(log_state, drains=log_state.drains | {target})
-    return frozen.replace(log_state, nodes=put(log_state.nodes, target, frozen.replace(node, draining=True)))
+    return frozen.replace(
+        log_state, nodes=put(log_state.nodes, target, frozen.replace(node, draining=True))
+    )
 
 
 def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
@@ -204,7 +240,8 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
             same = frozen.replace(before, client_id=event.client_id, seq=seq)
             return frozen.replace(log_state, nodes=put(log_state.nodes, event.node, same))
     resumed = bool(log_state.nodes) and all(known.left for known in log_state.nodes.values())
-    # If all nodes were preempted and now return, this is not flapping, and earlier failures are forgiven.
+    # If all nodes were preempted and now return, this is not flapping, and earlier failures are
+    # forgiven.
     dampers = {} if resumed else log_state.dampers
     if event.node in log_state.nodes and not resumed:
         damper = quarantine.rejoined(dampers.get(event.node, NodeFailureHistory()), log_state.clock)
@@ -215,14 +252,19 @@ def _node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
         name: s for name, s in log_state.started.items() if s.node != event.node
     }  # Forget the old agent's workers.
     return frozen.replace(
-        log_state, nodes=put(log_state.nodes, event.node, node), started=started, dampers=dampers, last_exit=None
+        log_state,
+        nodes=put(log_state.nodes, event.node, node),
+        started=started,
+        dampers=dampers,
+        last_exit=None,
     )
 
 
 def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
     """Retain a node's workers when its agent registers again after the event log was lost."""
     workers = {
-        name: frozen.replace(w, seq=max(w.seq, seq)) if w.node == node else w for name, w in log_state.workers.items()
+        name: frozen.replace(w, seq=max(w.seq, seq)) if w.node == node else w
+        for name, w in log_state.workers.items()
     }
     return frozen.replace(log_state, workers=workers)
 
@@ -230,9 +272,13 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
 def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     node = log_state.nodes.get(event.node)
     affected = [process for process, where in log_state.living.items() if where == event.node]
-    has_joined = any(process in log_state.leasing or live_worker(log_state, *process) for process in affected)
+    has_joined = any(
+        process in log_state.leasing or live_worker(log_state, *process) for process in affected
+    )
     if lifecycle.is_stale_leave(
-        event, node.seq if node is not None else -1, has_live_process=has_joined and log_state.mode == "ring"
+        event,
+        node.seq if node is not None else -1,
+        has_live_process=has_joined and log_state.mode == "ring",
     ):
         return log_state
     if node is not None:
@@ -241,14 +287,19 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
     if not event.lost:
         log_state = frozen.replace(log_state, last_exit=event)
     if event.lost and log_state.mode == "ring":
-        return log_state  # The node may only be partitioned, so its starting workers may still register.
+        # The node may only be partitioned, so its starting workers may still register.
+        return log_state
     detail = f"agent of {event.node} left" + (f": {event.reason}" if event.reason else "")
     for process in affected:
-        ending = Termination("left", make_evidence("leave", process[0], event.node, detail), event.node)
+        ending = Termination(
+            "left", make_evidence("leave", process[0], event.node, detail), event.node
+        )
         if event.swept and log_state.stop is None:
             killed = f"{event.reason}; remaining processes on node {event.node} were killed"
             ending = Termination(
-                "died", make_evidence("dying", process[0], f"subreaper of {event.node}", killed), event.node
+                "died",
+                make_evidence("dying", process[0], f"subreaper of {event.node}", killed),
+                event.node,
             )
         log_state = end_incarnation(log_state, process, ending)
     return log_state
@@ -256,7 +307,9 @@ def _node_left(log_state: LogState, event: AgentLeft) -> LogState:
 
 def _broken(log_state: LogState, event: RingBroken) -> LogState:
     names = {m.worker for m in log_state.members}
-    if (event.worker, event.incarnation) not in log_state.member_keys or event.peer not in names - {event.worker}:
+    if (event.worker, event.incarnation) not in log_state.member_keys or event.peer not in names - {
+        event.worker
+    }:
         return log_state
     return frozen.replace(log_state, breaks=(*log_state.breaks, event))
 
@@ -264,13 +317,17 @@ def _broken(log_state: LogState, event: RingBroken) -> LogState:
 def _reset_link_history(log_state: LogState) -> LogState:
     """Reset the history of connection failures, because the current all-reduce ring has completed a step."""
     inside = {m.worker for m in log_state.members}
-    return frozen.replace(log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside)
+    return frozen.replace(
+        log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside
+    )
 
 
 def _restored(log_state: LogState, event: CheckpointRestored) -> LogState:
     base = log_state.base if log_state.has_committed else event.step
-    workers, restorer = log_state.workers, log_state.workers.get(event.worker)
-    if restorer is not None and restorer.key not in log_state.endings:  # The other workers sync from this worker.
+    workers = log_state.workers
+    restorer = log_state.workers.get(event.worker)
+    # The other workers sync from this worker.
+    if restorer is not None and restorer.key not in log_state.endings:
         workers = put(workers, restorer.worker, frozen.replace(restorer, current=True))
     # A state restored from memory was committed, even if the event log does not show that yet.
     return frozen.replace(
@@ -299,39 +356,71 @@ def _world(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
         process = (member.worker, member.incarnation)
         if process not in now and process not in log_state.endings:
             about = [e for e in event.evidence if e.about == member.worker]
-            evidence = about[0] if about else make_evidence("join", member.worker, event.decided_by, event.reason)
-            log_state = end_incarnation(log_state, process, Termination("evicted", evidence, member.node))
-            if any(e.source == "progress" and e.certain for e in about):  # The worker was evicted for hanging.
-                alone, hung = _is_single_node(log_state.nodes.values()), f"{member.worker} hung"
-                dampers = quarantine.failed(log_state.dampers, member.node, log_state.clock, hung, alone=alone)
+            evidence = (
+                about[0]
+                if about
+                else make_evidence("join", member.worker, event.decided_by, event.reason)
+            )
+            log_state = end_incarnation(
+                log_state, process, Termination("evicted", evidence, member.node)
+            )
+            # The worker was evicted for hanging.
+            if any(e.source == "progress" and e.certain for e in about):
+                alone = _is_single_node(log_state.nodes.values())
+                hung = f"{member.worker} hung"
+                dampers = quarantine.failed(
+                    log_state.dampers, member.node, log_state.clock, hung, alone=alone
+                )
                 log_state = frozen.replace(log_state, dampers=dampers)
-    if event.status == "running" and not any(w.current and w.key in now for w in log_state.workers.values()):
-        # No member has the state yet, so all start together from a checkpoint or from initial weights.
+    if event.status == "running" and not any(
+        w.current and w.key in now for w in log_state.workers.values()
+    ):
+        # No member has the state yet, so all start together from a checkpoint or from initial
+        # weights.
         workers = {
-            name: frozen.replace(w, current=True) if w.key in now else w for name, w in log_state.workers.items()
+            name: frozen.replace(w, current=True) if w.key in now else w
+            for name, w in log_state.workers.items()
         }
         log_state = frozen.replace(log_state, workers=workers)
     old = {(m.worker, m.incarnation) for m in before}
     has_ring = bool(now) and (event.status == "running" or (log_state.has_ring and bool(old & now)))
-    oldest_running_generation = log_state.oldest_running_generation if event.planned else event.generation
+    oldest_running_generation = (
+        log_state.oldest_running_generation if event.planned else event.generation
+    )
     return frozen.replace(
-        log_state, world=event, breaks=(), has_ring=has_ring, oldest_running_generation=oldest_running_generation
+        log_state,
+        world=event,
+        breaks=(),
+        has_ring=has_ring,
+        oldest_running_generation=oldest_running_generation,
     )
 
 
 def _inherit(log_state: LogState, world: WorldChanged) -> LogState:
-    """Apply a membership from an earlier event log. Its workers are monitored even if they never register here."""
+    """Apply a membership from an earlier event log.
+
+    Its workers are monitored even if they never register here.
+    """
     log_state = frozen.replace(log_state, restarts=max(log_state.restarts, world.restarts))
     if world.mode != "ring":
         return log_state
     workers = dict(log_state.workers)
     for member in world.members:
         inherited = Worker(
-            member.worker, member.incarnation, member.node, member.pid, member.address, seq=log_state.world_seq
+            member.worker,
+            member.incarnation,
+            member.node,
+            member.pid,
+            member.address,
+            seq=log_state.world_seq,
         )
         if workers.setdefault(member.worker, inherited).key != inherited.key:
-            evidence = make_evidence("join", member.worker, member.worker, "replaced by another process")
-            log_state = end_incarnation(log_state, inherited.key, Termination("died", evidence, member.node))
+            evidence = make_evidence(
+                "join", member.worker, member.worker, "replaced by another process"
+            )
+            log_state = end_incarnation(
+                log_state, inherited.key, Termination("died", evidence, member.node)
+            )
     return frozen.replace(log_state, workers=workers)
 
 
@@ -344,10 +433,15 @@ def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
     if (
         processes < log_state.member_keys and not event.partitioned
     ):  # Removing a dead worker does not repair other links.
-        return frozen.replace(log_state, linkage=log_state.linkage.among({worker for worker, _ in processes}))
+        return frozen.replace(
+            log_state, linkage=log_state.linkage.among({worker for worker, _ in processes})
+        )
     if processes != log_state.member_keys or not log_state.breaks:
         return frozen.replace(
-            log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned | set(event.partitioned)
+            log_state,
+            relinks=0,
+            linkage=LinkHistory(),
+            partitioned=log_state.partitioned | set(event.partitioned),
         )
     return frozen.replace(
         log_state,
@@ -361,7 +455,8 @@ def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
 
 
 _KEPT_FAILURES = 256
-_RUNNABLE_STATES = frozenset("RSI")  # Kernel states of a process that is not frozen: running, sleeping, idle.
+# Kernel states of a process that is not frozen: running, sleeping, idle.
+_RUNNABLE_STATES = frozenset("RSI")
 
 
 def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
@@ -376,7 +471,8 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
         case WorkerDying() if log_state.open:
             return _mark_exiting(log_state, event)
         case WorkerExited() if log_state.open and log_state.mode != "ring":
-            return frozen.replace(log_state)  # `restart_mode` records the exit, and needs the advanced clock.
+            # `restart_mode` records the exit, and needs the advanced clock.
+            return frozen.replace(log_state)
         case WorkerExited() if log_state.open:
             return _exited(log_state, event)
         case WorkerFailed() if log_state.open and event.rank < 0:
@@ -384,19 +480,29 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
         case WorkerLeasing() if log_state.open:
             process = {(event.worker, event.incarnation)}
             return frozen.replace(
-                log_state, leasing=log_state.leasing - process if event.over else log_state.leasing | process
+                log_state,
+                leasing=log_state.leasing - process if event.over else log_state.leasing | process,
             )
-        case WorkerLeaving() | WorkerCaughtUp() | WorkerFinished() | WorkerStuck() | WorkerUnreachable():
+        case (
+            WorkerLeaving()
+            | WorkerCaughtUp()
+            | WorkerFinished()
+            | WorkerStuck()
+            | WorkerUnreachable()
+        ):
             worker = live_worker(log_state, event.worker, event.incarnation)
         case _:
             return log_state
     match event:  # The remaining events only apply to a live worker.
         case _ if worker is None:
             return log_state
-        case WorkerLeaving(idle=True):  # The worker has handed over its slots, so the ring can continue without it.
+        # The worker has handed over its slots, so the ring can continue without it.
+        case WorkerLeaving(idle=True):
             detail = f"left gracefully: {event.reason}" if event.reason else "left gracefully"
             evidence = make_evidence("leave", event.worker, event.worker, detail)
-            return end_incarnation(log_state, worker.key, Termination("left", evidence, worker.node))
+            return end_incarnation(
+                log_state, worker.key, Termination("left", evidence, worker.node)
+            )
         case WorkerLeaving():
             return update_worker(log_state, worker, leaving=True, unsaved=event.unsaved)
         case WorkerCaughtUp():
@@ -404,9 +510,15 @@ def _apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState
         case WorkerFinished():
             return _finished(log_state, worker, event) if log_state.open else log_state
         case WorkerStuck():
-            return update_worker(log_state, worker, frozen="" if event.state[:1] in _RUNNABLE_STATES else event.state)
+            return update_worker(
+                log_state, worker, frozen="" if event.state[:1] in _RUNNABLE_STATES else event.state
+            )
         case WorkerUnreachable():
-            return _unreachable(log_state, worker, event) if worker.address == event.address else log_state
+            return (
+                _unreachable(log_state, worker, event)
+                if worker.address == event.address
+                else log_state
+            )
 
 
 def _started(log_state: LogState, event: WorkerStarted) -> LogState:
@@ -418,11 +530,15 @@ def _started(log_state: LogState, event: WorkerStarted) -> LogState:
         log_state = end_incarnation(
             log_state,
             known.key,
-            Termination("died", make_evidence("join", event.worker, event.node, detail), known.node),
+            Termination(
+                "died", make_evidence("join", event.worker, event.node, detail), known.node
+            ),
         )
     started = log_state.started
     if log_state.mode == "ring":  # In restart mode, `node.ready` lists the processes.
-        started = put(started, event.worker, StartedProcess(event.worker, event.incarnation, event.node))
+        started = put(
+            started, event.worker, StartedProcess(event.worker, event.incarnation, event.node)
+        )
     log_state = mark_node_found(log_state, event.node)
     return frozen.replace(log_state, started=started, drains=log_state.drains - {event.worker})
 
@@ -430,7 +546,8 @@ def _started(log_state: LogState, event: WorkerStarted) -> LogState:
 def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
     """Mark the workers of a node's previous agent as dead, since a node has only one agent at a time.
 
-    The new agent's workers may register before its `node.joined` is stored. Their incarnation numbers are higher.
+    The new agent's workers may register before its `node.joined` is stored. Their incarnation
+    numbers are higher.
     """
     node = log_state.nodes.get(event.node)
     if node is None:
@@ -438,14 +555,19 @@ def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> Lo
     for known in log_state.workers.values():
         earlier = known.seq < node.seq and known.incarnation < event.incarnation
         if known.node == event.node and earlier and known.key not in log_state.endings:
-            evidence = make_evidence("join", known.worker, event.node, f"agent of {event.node} was restarted")
-            log_state = end_incarnation(log_state, known.key, Termination("died", evidence, known.node))
+            evidence = make_evidence(
+                "join", known.worker, event.node, f"agent of {event.node} was restarted"
+            )
+            log_state = end_incarnation(
+                log_state, known.key, Termination("died", evidence, known.node)
+            )
     return log_state
 
 
 def _is_from_current_run(log_state: LogState, process: WorkerIncarnation) -> bool:
     """Return whether the process was forked or admitted during this run, as opposed to an earlier run."""
-    forked, known = log_state.started.get(process[0]), log_state.workers.get(process[0])
+    forked = log_state.started.get(process[0])
+    known = log_state.workers.get(process[0])
     return (
         process in log_state.endings
         or (forked is not None and forked.incarnation == process[1])
@@ -456,7 +578,8 @@ def _is_from_current_run(log_state: LogState, process: WorkerIncarnation) -> boo
 def _ended_incarnation(log_state: LogState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
     """Return the worker ID and incarnation number of the process that an exit event refers to.
 
-    If the worker was evicted and rejoined, its incarnation number is higher than the one that its agent reports.
+    If the worker was evicted and rejoined, its incarnation number is higher than the one that its
+    agent reports.
     """
     known = log_state.workers.get(event.worker)
     if (
@@ -480,18 +603,30 @@ def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
     for worker in ended:
         if worker is not None:
             detail = f"process {worker.pid} is exiting"
-            requested = event.expected or log_state.stop is not None or log_state.is_leaving(worker.member("active"))
+            requested = (
+                event.expected
+                or log_state.stop is not None
+                or log_state.is_leaving(worker.member("active"))
+            )
             evidence = make_evidence("dying", worker.worker, f"agent of {event.node}", detail)
             log_state = end_incarnation(
-                log_state, worker.key, Termination("left" if requested else "died", evidence, worker.node)
+                log_state,
+                worker.key,
+                Termination("left" if requested else "died", evidence, worker.node),
             )
     return log_state
 
 
-def _find_worker_by_pid(log_state: LogState, event: WorkerDying, name: str, pid: int) -> Worker | None:
+def _find_worker_by_pid(
+    log_state: LogState, event: WorkerDying, name: str, pid: int
+) -> Worker | None:
     """Return the live worker with this name and process ID, if any."""
     known = log_state.workers.get(name)
-    if known is None or (known.node, known.pid) != (event.node, pid) or known.key in log_state.endings:
+    if (
+        known is None
+        or (known.node, known.pid) != (event.node, pid)
+        or known.key in log_state.endings
+    ):
         return None
     return known
 
@@ -499,17 +634,24 @@ def _find_worker_by_pid(log_state: LogState, event: WorkerDying, name: str, pid:
 def _exited(log_state: LogState, event: WorkerExited) -> LogState:
     process = _ended_incarnation(log_state, event)
     before = log_state.endings.get(process)
-    if not _is_from_current_run(log_state, process) or (before is not None and before.code is not None):
+    if not _is_from_current_run(log_state, process) or (
+        before is not None and before.code is not None
+    ):
         return log_state
     worker = live_worker(log_state, *process)
     known = log_state.workers.get(event.worker)
     registered = known is not None and known.key == process
-    requested = log_state.stop is not None or (worker is not None and log_state.is_leaving(worker.member("active")))
+    requested = log_state.stop is not None or (
+        worker is not None and log_state.is_leaving(worker.member("active"))
+    )
     graceful = (
         event.expected
         or requested
         or (event.code == 0 and not registered)  # The script succeeded without joining the ring.
-        or (before is not None and (before.how in ("finished", "left") or before.evidence.source == "verification"))
+        or (
+            before is not None
+            and (before.how in ("finished", "left") or before.evidence.source == "verification")
+        )
     )
     if not graceful:
         is_exempt = _is_quarantined_non_member(log_state, event.node, process)
@@ -523,7 +665,11 @@ def _exited(log_state: LogState, event: WorkerExited) -> LogState:
         "exit", event.worker, f"agent of {event.node}", f"process exited ({_describe_exit(event)})"
     )
     ending = Termination(
-        "left" if graceful else "died", evidence, event.node, code=event.code, asked_to_leave=event.asked_to_leave
+        "left" if graceful else "died",
+        evidence,
+        event.node,
+        code=event.code,
+        asked_to_leave=event.asked_to_leave,
     )
     return end_incarnation(log_state, process, ending)
 
@@ -538,7 +684,11 @@ def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIn
     The failure of such a worker does not count toward `--max-restarts`.
     """
     damper = log_state.dampers.get(node)
-    return damper is not None and log_state.clock < damper.quarantined_until and process not in log_state.member_keys
+    return (
+        damper is not None
+        and log_state.clock < damper.quarantined_until
+        and process not in log_state.member_keys
+    )
 
 
 def _describe_exit(event: WorkerExited) -> str:
@@ -561,7 +711,9 @@ def _failed(log_state: LogState, event: WorkerFailed) -> LogState:
         return log_state
     worker = live_worker(log_state, *process)
     log_state = _record_failure(log_state, process, event, registered=worker is not None)
-    evidence = make_evidence("exit", event.worker, event.worker, f"script raised {failure_line(event)}")
+    evidence = make_evidence(
+        "exit", event.worker, event.worker, f"script raised {failure_line(event)}"
+    )
     if before is not None:  # The exit was reported first, and this event supplies the cause.
         return end_incarnation(log_state, process, frozen.replace(before, evidence=evidence))
     if worker is None:
@@ -578,7 +730,11 @@ def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
 
 
 def _record_failure(
-    log_state: LogState, process: WorkerIncarnation, event: WorkerFailed | WorkerExited, *, registered: bool
+    log_state: LogState,
+    process: WorkerIncarnation,
+    event: WorkerFailed | WorkerExited,
+    *,
+    registered: bool,
 ) -> LogState:
     """Record a failure, and count it against the worker's node unless the node cannot be at fault."""
     step = event.step if isinstance(event, WorkerFailed) else event.last_step
@@ -594,18 +750,26 @@ def _record_failure(
     )
     if isinstance(event, WorkerFailed):
         failure = new_failure(
-            text=failure_line(event), cause="exception", error_type=event.error_type, usage_error=event.usage_error
+            text=failure_line(event),
+            cause="exception",
+            error_type=event.error_type,
+            usage_error=event.usage_error,
         )
     else:
-        failure = new_failure(text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log)
+        failure = new_failure(
+            text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log
+        )
     if failure.is_script_error and not failure.leased:
         attempt = ring_retries.with_failure(log_state, failure)
         failure = frozen.replace(failure, counts=attempt.first == process)
         log_state = frozen.replace(log_state, ring_attempt=attempt)
     dampers = log_state.dampers
-    if not failure.leased and failure.cause != "external":  # A failure in a leased shard counts against the shard.
+    # A failure in a leased shard counts against the shard.
+    if not failure.leased and failure.cause != "external":
         alone = _is_single_node(log_state.nodes.values())
-        dampers = quarantine.failed(dampers, _node_of(log_state, process), log_state.clock, failure.text, alone=alone)
+        dampers = quarantine.failed(
+            dampers, _node_of(log_state, process), log_state.clock, failure.text, alone=alone
+        )
     return frozen.replace(
         log_state,
         dampers=dampers,
@@ -621,13 +785,20 @@ def _is_single_node(nodes: Iterable[Node]) -> bool:
 
 
 def _node_of(log_state: LogState, process: WorkerIncarnation) -> str:
-    known, forked = log_state.workers.get(process[0]), log_state.started.get(process[0])
+    known = log_state.workers.get(process[0])
+    forked = log_state.started.get(process[0])
     return known.node if known is not None else forked.node if forked is not None else ""
 
 
 def _finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:
-    requested = event.interrupted or log_state.stop is not None or log_state.is_leaving(worker.member("active"))
-    complete = not requested or (log_state.terms is not None and event.step >= _total_steps(log_state.terms))
+    requested = (
+        event.interrupted
+        or log_state.stop is not None
+        or log_state.is_leaving(worker.member("active"))
+    )
+    complete = not requested or (
+        log_state.terms is not None and event.step >= _total_steps(log_state.terms)
+    )
     evidence = make_evidence("leave", event.worker, event.worker, f"finished at step {event.step}")
     ending = Termination(
         "finished",
@@ -658,7 +829,9 @@ def _unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) 
     detail = f"connection to {event.address} refused"
     requested = log_state.stop is not None or log_state.is_leaving(worker.member("active"))
     evidence = make_evidence("refused", event.worker, event.observer, detail)
-    return end_incarnation(log_state, worker.key, Termination("left" if requested else "died", evidence, worker.node))
+    return end_incarnation(
+        log_state, worker.key, Termination("left" if requested else "died", evidence, worker.node)
+    )
 
 
 def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
@@ -667,7 +840,11 @@ def _on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Lo
     known = log_state.workers.get(event.worker)
     if log_state.spec is None or process in log_state.refusals:
         return log_state
-    if known is not None and known.key == process and (known.pid, known.address) == (event.pid, event.address):
+    if (
+        known is not None
+        and known.key == process
+        and (known.pid, known.address) == (event.pid, event.address)
+    ):
         return _on_registered_again(log_state, known, event, seq)
     if process in log_state.endings:
         return log_state
@@ -707,10 +884,14 @@ def _rejection_reason(log_state: LogState, known: Worker | None, event: WorkerRe
     if event.run != log_state.run:
         return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
     alive = known is not None and known.key not in log_state.endings
-    if known is not None and alive and (event.incarnation <= known.incarnation or event.node != known.node):
+    if (
+        known is not None
+        and alive
+        and (event.incarnation <= known.incarnation or event.node != known.node)
+    ):
         return (
-            f"worker ID {event.worker} is already in use by pid {known.pid} on {known.node} at {known.address} "
-            f"(incarnation {known.incarnation})"
+            f"worker ID {event.worker} is already in use by pid {known.pid} on {known.node} at "
+            f"{known.address} (incarnation {known.incarnation})"
         )
     if log_state.terms is None:
         return ""
@@ -732,16 +913,22 @@ def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
     )
     if not difference:
         return log_state
-    return frozen.replace(log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference))
+    return frozen.replace(
+        log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference)
+    )
 
 
-def _on_registered_again(log_state: LogState, known: Worker, event: WorkerRegistered, seq: int) -> LogState:
+def _on_registered_again(
+    log_state: LogState, known: Worker, event: WorkerRegistered, seq: int
+) -> LogState:
     """Handle a worker process that registers a second time, after an eviction or in a new event log."""
     ending = log_state.endings.get(known.key)
     terms = event.terms
     log_state = frozen.replace(log_state, terms=log_state.terms or terms)
     if ending is None:
-        return update_worker(log_state, known, client_id=event.client_id, content=terms.content, code=terms.code)
+        return update_worker(
+            log_state, known, client_id=event.client_id, content=terms.content, code=terms.code
+        )
     if ending.how != "evicted":
         return log_state
     endings = {process: e for process, e in log_state.endings.items() if process != known.key}
@@ -758,22 +945,38 @@ def _on_registered_again(log_state: LogState, known: Worker, event: WorkerRegist
 
 
 def _on_returned(log_state: LogState, known: Worker) -> LogState:
-    """Record that an evicted worker has rejoined. A node whose workers rejoin too often is quarantined."""
+    """Record that an evicted worker has rejoined.
+
+    A node whose workers rejoin too often is quarantined.
+    """
     ending = log_state.endings.get(known.key)
     if ending is None or ending.how != "evicted":
         return log_state
-    damper = quarantine.record_worker_rejoin(log_state.dampers.get(known.node, NodeFailureHistory()), log_state.clock)
-    return frozen.replace(mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper))
+    damper = quarantine.record_worker_rejoin(
+        log_state.dampers.get(known.node, NodeFailureHistory()), log_state.clock
+    )
+    return frozen.replace(
+        mark_node_found(log_state, known.node), dampers=put(log_state.dampers, known.node, damper)
+    )
 
 
 def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
     """Mark any other worker with the new worker's address as dead, since two processes cannot listen on one port."""
     for other in log_state.workers.values():
-        if other.address == event.address and other.worker != event.worker and other.key not in log_state.endings:
+        if (
+            other.address == event.address
+            and other.worker != event.worker
+            and other.key not in log_state.endings
+        ):
             evidence = make_evidence(
-                "join", other.worker, event.worker, f"address {other.address} was taken over by {event.worker}"
+                "join",
+                other.worker,
+                event.worker,
+                f"address {other.address} was taken over by {event.worker}",
             )
-            log_state = end_incarnation(log_state, other.key, Termination("died", evidence, other.node))
+            log_state = end_incarnation(
+                log_state, other.key, Termination("died", evidence, other.node)
+            )
     return log_state
 
 
@@ -782,9 +985,12 @@ def _on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     process = (event.worker, event.incarnation)
     log_state = frozen.replace(log_state, refused=log_state.refused | {process})
     known = live_worker(log_state, *process)
-    if known is None or process in log_state.refusals:  # The rejection was for a different process with this ID.
+    # The rejection was for a different process with this ID.
+    if known is None or process in log_state.refusals:
         return log_state
-    evidence = make_evidence("verification", event.worker, "peers", "data or results differ from the other workers'")
+    evidence = make_evidence(
+        "verification", event.worker, "peers", "data or results differ from the other workers'"
+    )
     return end_incarnation(
         frozen.replace(log_state, refusals=put(log_state.refusals, process, event.reason)),
         process,

@@ -1,8 +1,9 @@
 """Detects failed workers and decides when to remove them from the job.
 
-A worker is declared dead after one conclusive observation, such as a process exit, or after two independent
-inconclusive observations. A single inconclusive observation only marks the worker as suspected. The next membership
-change is delayed briefly, so that related failures are handled together.
+A worker is declared dead after one conclusive observation, such as a process exit, or after two
+independent inconclusive observations. A single inconclusive observation only marks the worker as
+suspected. The next membership change is delayed briefly, so that related failures are handled
+together.
 """
 
 from __future__ import annotations
@@ -17,14 +18,22 @@ from reknit.events import Evidence, EvidenceSource, Member, WorkerHeartbeat
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
 
-from .observations import has_heartbeat_since, is_cut_off, is_late, is_unresponsive, node_is_gone, phi_of
+from .observations import (
+    has_heartbeat_since,
+    is_cut_off,
+    is_late,
+    is_unresponsive,
+    node_is_gone,
+    phi_of,
+)
 from .phi_accrual import SLOW
 from .state import LocalObservations, LogState, Worker, node_key
 
 # ---------------------------------------------------------------------------------------------------- Kinds of evidence
-# A worker is dead after one certain observation or after observations from two different channels. Anything less makes
-# it a suspect. Observations from the same channel count once: a worker that loses its broker connection is both
-# disconnected and missing heartbeats, but may still be training normally.
+# A worker is dead after one certain observation or after observations from two different channels.
+# Anything less makes it a suspect. Observations from the same channel count once: a worker that
+# loses its broker connection is both disconnected and missing heartbeats, but may still be training
+# normally.
 #
 # To add a source, add it to `KINDS`, to `_collect_evidence` and to docs/design/membership.md.
 
@@ -63,7 +72,8 @@ def make_evidence(
 ) -> Evidence:
     """Create a record of evidence that a worker may have failed.
 
-    `certain` specifies whether the evidence is conclusive by itself. The default depends on `source` (see `KINDS`).
+    `certain` specifies whether the evidence is conclusive by itself. The default depends on
+    `source` (see `KINDS`).
     """
     weight = KINDS[source].certain if certain is None else certain
     return Evidence(about=about, source=source, observer=observer, detail=detail, certain=weight)
@@ -80,8 +90,11 @@ def is_conclusive(evidence: Iterable[Evidence]) -> bool:
 
 
 MIN_STALL = 1.0
-"""Minimum seconds that the ring must wait before the stall counts against a worker on an unresponsive node."""
-LONG_STEPS = 3.0  # The ring must also have waited this many step times, because a long step is not a failure.
+"""Minimum seconds that the ring must wait before the stall counts against a worker on an
+unresponsive node.
+"""
+# The ring must also have waited this many step times, because a long step is not a failure.
+LONG_STEPS = 3.0
 REPORT_TTL = 3.0  # Seconds for which an agent's reachability report is valid.
 NO_REPORTS = Reachability({}, frozenset())
 
@@ -138,7 +151,9 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
     candidates = [  # Usually empty, which skips the more expensive checks below.
         m
         for m in log_state.members
-        if m.worker in named or log_state.ending(m) is not None or not _is_healthy(log_state, local, m, now)
+        if m.worker in named
+        or log_state.ending(m) is not None
+        or not _is_healthy(log_state, local, m, now)
     ]
     ring_waits, reached = (
         (_ring_waits(log_state, local, now), compute_reachability(log_state, local, now))
@@ -169,7 +184,9 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
             between.add(member.worker)
         if not missed and member.node in reached.out and phi_of(local, member.worker, now) > 0.0:
             nearly.add(member.worker)
-    return Verdict(dead, frozenset(done), suspect, frozenset(slow), frozenset(between), frozenset(nearly))
+    return Verdict(
+        dead, frozenset(done), suspect, frozenset(slow), frozenset(between), frozenset(nearly)
+    )
 
 
 def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, now: float) -> bool:
@@ -177,7 +194,11 @@ def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, n
     if phi_of(local, member.worker, now) > 0.0:
         return False
     working = local.working.get(member.worker)
-    return working is None or log_state.spec is None or now - working[2] <= log_state.spec.ring_stuck_after
+    return (
+        working is None
+        or log_state.spec is None
+        or now - working[2] <= log_state.spec.ring_stuck_after
+    )
 
 
 def _collect_evidence(
@@ -209,11 +230,13 @@ def _heartbeat_evidence(
 
     If other nodes report the worker's node as unreachable, fewer missed heartbeats are required.
     """
-    worker, found = log_state.workers.get(member.worker), []
+    worker = log_state.workers.get(member.worker)
+    found = []
     if worker is None or worker.incarnation != member.incarnation:
         return ()
     if by or is_unresponsive(local, member.worker, now):
-        silence, phi = local.streams[member.worker].silence(now), phi_of(local, member.worker, now)
+        silence = local.streams[member.worker].silence(now)
+        phi = phi_of(local, member.worker, now)
         text = f"no heartbeat for {silence:.1f} s (phi {phi:.0f})"
         found.append(make_evidence("heartbeat", member.worker, "membership", text))
     if by:
@@ -222,7 +245,9 @@ def _heartbeat_evidence(
     return tuple(found)
 
 
-def _unreachable(log_state: LogState, local: LocalObservations, worker: Worker, now: float) -> Evidence | None:
+def _unreachable(
+    log_state: LogState, local: LocalObservations, worker: Worker, now: float
+) -> Evidence | None:
     at = local.noticed.get(("unreachable", worker.worker))
     if at is None or is_cut_off(local, now):
         return None
@@ -232,11 +257,14 @@ def _unreachable(log_state: LogState, local: LocalObservations, worker: Worker, 
     return make_evidence("unreachable", worker.worker, "membership", detail)
 
 
-def _neighbor_evidence(log_state: LogState, local: LocalObservations, member: Member) -> list[Evidence]:
+def _neighbor_evidence(
+    log_state: LogState, local: LocalObservations, member: Member
+) -> list[Evidence]:
     """Return evidence that a worker has failed, based on ring neighbors that lost their connection to it.
 
-    When a connection breaks, both ends close their other connections, so reports propagate around the ring. Reports are
-    therefore ignored if the worker has itself reported a broken connection, or has sent a heartbeat since.
+    When a connection breaks, both ends close their other connections, so reports propagate around
+    the ring. Reports are therefore ignored if the worker has itself reported a broken connection,
+    or has sent a heartbeat since.
     """
     at = local.noticed.get(("ring", member.worker))
     reported_break = any(b.worker == member.worker for b in log_state.breaks)
@@ -245,7 +273,10 @@ def _neighbor_evidence(log_state: LogState, local: LocalObservations, member: Me
     reports = {b.worker: b for b in log_state.breaks if b.peer == member.worker}
     return [
         make_evidence(
-            "ring", member.worker, b.worker, f"{b.worker} lost its connection" + (f" ({b.error})" if b.error else "")
+            "ring",
+            member.worker,
+            b.worker,
+            f"{b.worker} lost its connection" + (f" ({b.error})" if b.error else ""),
         )
         for b in reports.values()
     ]
@@ -256,13 +287,17 @@ def _frozen(log_state: LogState, local: LocalObservations, worker: Worker) -> Ev
     if not worker.frozen or at is None or has_heartbeat_since(log_state, local, worker.worker, at):
         return None
     return make_evidence(
-        "frozen", worker.worker, f"agent of {worker.node}", f"process is frozen (state {worker.frozen})"
+        "frozen",
+        worker.worker,
+        f"agent of {worker.node}",
+        f"process is frozen (state {worker.frozen})",
     )
 
 
 def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> RingWaits:
     """Determine from heartbeats which workers are blocked in the all-reduce and which are still computing."""
-    waiting, computing = [], set()
+    waiting = []
+    computing = set()
     for member in log_state.members:
         heartbeat = local.heartbeats.get(member.worker)
         if (
@@ -273,8 +308,11 @@ def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> Ri
             continue
         if is_unresponsive(local, member.worker, now):
             continue
-        if heartbeat.phase == "reduce" or (heartbeat.phase == "finish" and log_state.ending(member) is None):
-            waiting.append(heartbeat)  # After the last step, workers wait until all have left the training loop.
+        if heartbeat.phase == "reduce" or (
+            heartbeat.phase == "finish" and log_state.ending(member) is None
+        ):
+            # After the last step, workers wait until all have left the training loop.
+            waiting.append(heartbeat)
         elif heartbeat.phase in ("compute", "user", "evaluate"):
             computing.add(member.worker)
     waited = max((p.in_phase + local.streams[p.worker].silence(now) for p in waiting), default=0.0)
@@ -292,11 +330,16 @@ def _progress(
     if working is not None and working[0] == member.incarnation and now - working[2] > limit:
         # A worker that is between steps or evaluating blocks the next step.
         waiting = [p for p in ring_waits.waiting if p.worker != member.worker]
-        waits = [p.in_phase + local.streams[p.worker].silence(now) for p in waiting if p.step >= working[1]]
+        waits = [
+            p.in_phase + local.streams[p.worker].silence(now)
+            for p in waiting
+            if p.step >= working[1]
+        ]
         took = min(now - working[2], max(waits, default=0.0))
         if took > limit:
             detail = (
-                f"stuck at step {working[1]} for {took:.0f} s (timeout {limit:g} s), blocking {_waiting_names(waiting)}"
+                f"stuck at step {working[1]} for {took:.0f} s (timeout {limit:g} s), blocking "
+                f"{_waiting_names(waiting)}"
             )
             return make_evidence("progress", member.worker, "membership", detail, certain=True)
     gone = is_unresponsive(local, member.worker, now) and node_is_gone(local, member.node, now)
@@ -306,7 +349,10 @@ def _progress(
     if ring_waits.waited <= max(MIN_STALL, LONG_STEPS * ring_waits.step):
         return None
     return make_evidence(
-        "progress", member.worker, "membership", f"blocking {ring_waits.blocked} for {ring_waits.waited:.1f} s"
+        "progress",
+        member.worker,
+        "membership",
+        f"blocking {ring_waits.blocked} for {ring_waits.waited:.1f} s",
     )
 
 
@@ -321,11 +367,16 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
     reports = {node: silent for node, silent in recent.items() if silent is not None}
     if not reports or log_state.spec is None:
         return NO_REPORTS
-    names = tuple(sorted(name for name, node in log_state.nodes.items() if node.gossip and not node.left))
+    names = tuple(
+        sorted(name for name, node in log_state.nodes.items() if node.gossip and not node.left)
+    )
     watched = _watched(names, TRAIN)
     isolated = frozenset(node for node, silent in recent.items() if silent is None)
     return aggregate_reports(
-        {node: silent for node, silent in reports.items() if node in watched}, watched, TRAIN, isolated
+        {node: silent for node, silent in reports.items() if node in watched},
+        watched,
+        TRAIN,
+        isolated,
     )
 
 
@@ -335,29 +386,38 @@ def _watched(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...
 
 
 # ------------------------------------------------------------------------------------------------- Batching of failures
-# A death with certain evidence is only delayed for information that arrives within milliseconds: the result of a probe
-# in progress or, if several workers died, further deaths, because processes that are killed together exit one by one.
-# Other deaths wait until the set of failed workers has been stable for `SETTLE` and no other member is unstable, but at
-# most `MAX_DELAY`. This is the cut detection of Rapid (Suresh et al., 2018). A broken link without a death waits
-# slightly longer, in case a death turns out to be the cause.
+# A death with certain evidence is only delayed for information that arrives within milliseconds:
+# the result of a probe in progress or, if several workers died, further deaths, because processes
+# that are killed together exit one by one. Other deaths wait until the set of failed workers has
+# been stable for `SETTLE` and no other member is unstable, but at most `MAX_DELAY`. This is the cut
+# detection of Rapid (Suresh et al., 2018). A broken link without a death waits slightly longer, in
+# case a death turns out to be the cause.
 
 
 SETTLE = 0.1
 MAX_DELAY = 3.0
 UNSTABLE_WAIT = 0.5  # Maximum seconds that a membership change waits for unstable members.
 CHECK_WAIT = 0.05  # Maximum seconds that a certain death waits for the results of urgent probes.
-BURST, BURST_EACH = 0.03, 0.015
-"""Seconds to wait for further failures after two workers have died, and the extra wait per additional failure.
+BURST = 0.03
+BURST_EACH = 0.015
+"""Seconds to wait for further failures after two workers have died, and the extra wait per
+additional failure.
 
 A machine that is tearing down many processes is slow to schedule the agent that reports them.
 """
 MAX_BURST = 0.15
 RELINK = 0.15
-"""Seconds from the first report of a broken connection until the ring is rebuilt. Doubles with each retry."""
-DIVERGED = 0.01  # Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
+"""Seconds from the first report of a broken connection until the ring is rebuilt.
+
+Doubles with each retry.
+"""
+# Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
+DIVERGED = 0.01
 
 
-def is_removal_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+def is_removal_due(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
     """Return whether the workers that have failed or left should be removed from the job now."""
     gone = removable_workers(log_state, verdict)
     if not gone:
@@ -374,26 +434,39 @@ def is_removal_due(log_state: LogState, local: LocalObservations, verdict: Verdi
     if since < CHECK_WAIT and _probes_pending(log_state, local, verdict, now):
         return False
     quiet = BURST + BURST_EACH * max(0, len(verdict.dead) - 2)
-    return since >= MAX_BURST or now - local.gone_changed >= quiet or not _is_burst(log_state, local, verdict, now)
+    return (
+        since >= MAX_BURST
+        or now - local.gone_changed >= quiet
+        or not _is_burst(log_state, local, verdict, now)
+    )
 
 
 def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     """Return the workers that have died, finished or left, and must be removed by a membership change.
 
-    After the run has completed, a finished worker only counts if it finished in an earlier generation. Its new
-    neighbors would otherwise wait for a worker that has already left the training loop.
+    After the run has completed, a finished worker only counts if it finished in an earlier
+    generation. Its new neighbors would otherwise wait for a worker that has already left the
+    training loop.
     """
     if not log_state.completed():
         return verdict.gone
-    return frozenset(verdict.dead) | {m.worker for m in log_state.members if _finished_before(log_state, m)}
+    return frozenset(verdict.dead) | {
+        m.worker for m in log_state.members if _finished_before(log_state, m)
+    }
 
 
 def _finished_before(log_state: LogState, member: Member) -> bool:
     ending = log_state.ending(member)
-    return ending is not None and ending.how == "finished" and 0 < ending.generation < log_state.generation
+    return (
+        ending is not None
+        and ending.how == "finished"
+        and 0 < ending.generation < log_state.generation
+    )
 
 
-def _probes_pending(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+def _probes_pending(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
     processes = {m.worker: m.incarnation for m in log_state.members if m.worker not in verdict.gone}
     return any(
         check.urgent and processes.get(worker) == check.incarnation and now - check.at < CHECK_WAIT
@@ -412,7 +485,9 @@ def _is_burst(log_state: LogState, local: LocalObservations, verdict: Verdict, n
     return len(verdict.dead) > 1 and not (gone and len(nodes) == 1 and not nodes & left)
 
 
-def is_ring_rebuild_due(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+def is_ring_rebuild_due(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
     """Return whether to rebuild the ring with the same workers, because a connection broke but no worker died."""
     if not log_state.breaks or verdict.dead or local.breaks_since is None:
         return False

@@ -20,13 +20,16 @@ _log = log.get("expiry")
 
 async def expire_periodically(bus: Bus) -> None:
     """Expire finished jobs until the task is canceled."""
-    # The first check only completes interrupted expiries, because this service may be about to resume an old job.
+    # The first check only completes interrupted expiries, because this service may be about to
+    # resume an old job.
     is_first_check = True
     while True:
         try:
             await expire_jobs(bus, time.monotonic() + bus.ahead, may_begin=not is_first_check)
         except ReknitError as error:
-            _log.warning("failed to delete the events of finished jobs; will retry", reason=str(error))
+            _log.warning(
+                "failed to delete the events of finished jobs; will retry", reason=str(error)
+            )
         is_first_check = False
         await asyncio.sleep(_CHECK_INTERVAL)
 
@@ -58,5 +61,7 @@ async def _announce(bus: Bus, job: str, now: float) -> None:
 async def _read_ages(bus: Bus, job: str, now: float) -> dict[str, expiry.JobAge]:
     ages: dict[str, expiry.JobAge] = defaultdict(expiry.JobAge)
     for received in await bus.backlog(job=job, areas=_LIFECYCLE):
-        ages[received.job] = expiry.apply(ages[received.job], received.event, received.seq, received.stored, now)
+        ages[received.job] = expiry.apply(
+            ages[received.job], received.event, received.seq, received.stored, now
+        )
     return ages

@@ -1,8 +1,8 @@
 """Records heartbeats and disconnect notifications, and uses them to determine whether workers are alive.
 
-If the broker is down or this process was suspended, no heartbeats arrive from any sender (see `is_local_outage`). To
-avoid declaring all workers dead, missed heartbeats are ignored during such an outage, and all timeouts restart with the
-next heartbeat.
+If the broker is down or this process was suspended, no heartbeats arrive from any sender (see
+`is_local_outage`). To avoid declaring all workers dead, missed heartbeats are ignored during such
+an outage, and all timeouts restart with the next heartbeat.
 """
 
 from __future__ import annotations
@@ -27,18 +27,23 @@ from . import tracing
 from .phi_accrual import EVIDENCE, LATE, Window
 from .state import LocalObservations, LogState, WorkerIncarnation, node_key, put
 
-OUTAGE_INTERVALS = 3  # Intervals without any heartbeat after which the service assumes a local outage.
+# Intervals without any heartbeat after which the service assumes a local outage.
+OUTAGE_INTERVALS = 3
 CUT_OFF = 60.0
-"""Seconds without any heartbeat after which disconnects and failed probes count as evidence again."""
+"""Seconds without any heartbeat after which disconnects and failed probes count as evidence
+again.
+"""
 NEW_MEMBER = Window(0.0, expected=1.0)  # A new member's first heartbeat may take a second or two.
 CHUNK_BYTES = 512 << 10  # Typical size of an all-reduce chunk, in bytes.
-SLOW_LINK = 50e6  # Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
+# Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
+SLOW_LINK = 50e6
 
 
 def is_local_outage(local: LocalObservations, now: float) -> bool:
     """Return whether this service has stopped receiving heartbeats from all workers and agents.
 
-    This suggests a problem with the broker or the service itself, so the missed heartbeats do not count as failures.
+    This suggests a problem with the broker or the service itself, so the missed heartbeats do not
+    count as failures.
     """
     return now - local.last_heartbeat > OUTAGE_INTERVALS * local.heartbeat_interval
 
@@ -46,29 +51,38 @@ def is_local_outage(local: LocalObservations, now: float) -> bool:
 def is_cut_off(local: LocalObservations, now: float) -> bool:
     """Return whether this service seems to have lost contact with all workers within the last `CUT_OFF` seconds.
 
-    If the broker and this service are partitioned from all workers, every worker appears both disconnected and
-    unreachable. These two kinds of evidence then have a single, local cause.
+    If the broker and this service are partitioned from all workers, every worker appears both
+    disconnected and unreachable. These two kinds of evidence then have a single, local cause.
     """
     return is_local_outage(local, now) and now - local.last_heartbeat < CUT_OFF
 
 
 def apply_heartbeats(
-    log_state: LogState, local: LocalObservations, heartbeats: Iterable[tuple[WorkerHeartbeat | NodeHeartbeat, float]]
+    log_state: LogState,
+    local: LocalObservations,
+    heartbeats: Iterable[tuple[WorkerHeartbeat | NodeHeartbeat, float]],
 ) -> LocalObservations:
     """Update the failure detector's observations with a batch of (heartbeat, time of receipt) pairs.
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
     """
-    streams, latest, working = dict(local.streams), dict(local.heartbeats), dict(local.working)
-    rtt, reports, stalls = dict(local.rtt), dict(local.reports), dict(local.stalls)
-    disconnected, noticed, last_heartbeat = dict(local.disconnected), local.noticed, local.last_heartbeat
+    streams = dict(local.streams)
+    latest = dict(local.heartbeats)
+    working = dict(local.working)
+    rtt = dict(local.rtt)
+    reports = dict(local.reports)
+    stalls = dict(local.stalls)
+    disconnected = dict(local.disconnected)
+    noticed = local.noticed
+    last_heartbeat = local.last_heartbeat
     snapshot_parts = dict(local.snapshot_parts)
     snapshot_addresses = dict(local.snapshot_addresses)
     interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
     for heartbeat, now in heartbeats:
         # After a total outage, senders that are still reconnecting get a new timeout.
         if now - last_heartbeat > OUTAGE_INTERVALS * interval:
-            streams, disconnected = {key: window.restart_timeout(now) for key, window in streams.items()}, {}
+            streams = {key: window.restart_timeout(now) for key, window in streams.items()}
+            disconnected = {}
             noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
         last_heartbeat = now
         if isinstance(heartbeat, NodeHeartbeat):
@@ -91,7 +105,8 @@ def apply_heartbeats(
             latest[key] = heartbeat
             _update_working(working, heartbeat, now)
         else:
-            continue  # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
+            # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
+            continue
         window = streams.get(key)
         streams[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
         disconnected.pop(key, None)
@@ -117,16 +132,24 @@ def reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
     return None if heartbeat.isolated else heartbeat.silent
 
 
-def _update_working(working: dict[str, tuple[int, int, float]], heartbeat: WorkerHeartbeat, now: float) -> None:
+def _update_working(
+    working: dict[str, tuple[int, int, float]], heartbeat: WorkerHeartbeat, now: float
+) -> None:
     """Record when the worker started to compute its current step."""
     before = working.get(heartbeat.worker)
     if heartbeat.phase not in ("compute", "user", "evaluate"):
         working.pop(heartbeat.worker, None)
     elif before is None or before[:2] != (heartbeat.incarnation, heartbeat.step):
-        working[heartbeat.worker] = (heartbeat.incarnation, heartbeat.step, now - heartbeat.in_phase)
+        working[heartbeat.worker] = (
+            heartbeat.incarnation,
+            heartbeat.step,
+            now - heartbeat.in_phase,
+        )
 
 
-def note_event(log_state: LogState, local: LocalObservations, event: Event, now: float) -> LocalObservations:
+def note_event(
+    log_state: LogState, local: LocalObservations, event: Event, now: float
+) -> LocalObservations:
     """Update the failure detector's timers when an event, such as a registration or a broken connection, arrives."""
     if isinstance(event, WorldChanged):
         return _new_world(log_state, local, event, now)
@@ -139,20 +162,31 @@ def note_event(log_state: LogState, local: LocalObservations, event: Event, now:
     elif isinstance(event, WorkerStuck):
         local = frozen.replace(local, noticed=put(local.noticed, ("frozen", event.worker), now))
     elif isinstance(event, WorkerUnreachable):
-        local = frozen.replace(local, noticed=put(local.noticed, ("unreachable", event.worker), now))
-    elif isinstance(event, WorkerRegistered) and (event.worker, event.incarnation) not in log_state.member_keys:
+        local = frozen.replace(
+            local, noticed=put(local.noticed, ("unreachable", event.worker), now)
+        )
+    elif (
+        isinstance(event, WorkerRegistered)
+        and (event.worker, event.incarnation) not in log_state.member_keys
+    ):
         # Monitor the worker from now on, even if it never sends a heartbeat.
-        return frozen.replace(local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now)))
+        return frozen.replace(
+            local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now))
+        )
     elif isinstance(event, AgentJoined):  # Discard observations about the node's previous agent.
         key = node_key(event.node)
         gone = {k: at for k, at in local.disconnected.items() if k != key}
         local = frozen.replace(
-            local, disconnected=gone, streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now))
+            local,
+            disconnected=gone,
+            streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now)),
         )
     return local
 
 
-def _new_world(log_state: LogState, local: LocalObservations, event: WorldChanged, now: float) -> LocalObservations:
+def _new_world(
+    log_state: LogState, local: LocalObservations, event: WorldChanged, now: float
+) -> LocalObservations:
     if event.mode == "restart":
         return frozen.replace(tracing.reset(local, event), world_at=now)
     if log_state.world is not event:
@@ -160,7 +194,9 @@ def _new_world(log_state: LogState, local: LocalObservations, event: WorldChange
     streams = dict(local.streams)
     for member in event.members:
         heartbeat = local.heartbeats.get(member.worker)
-        if member.worker not in streams or (heartbeat and heartbeat.incarnation != member.incarnation):
+        if member.worker not in streams or (
+            heartbeat and heartbeat.incarnation != member.incarnation
+        ):
             streams[member.worker] = NEW_MEMBER.restart_timeout(now)
     names = {m.worker for m in event.members} | {w.worker for w in log_state.waiting}
     return frozen.replace(
@@ -194,7 +230,9 @@ def record_disconnect(
         if name == worker.worker or (worker.client_id and worker.client_id == client_id):
             gone[worker.worker] = now
             to_check.append(worker.key)
-        elif node is not None and (name == f"agent/{node.node}" or (node.client_id and node.client_id == client_id)):
+        elif node is not None and (
+            name == f"agent/{node.node}" or (node.client_id and node.client_id == client_id)
+        ):
             gone[node_key(node.node)] = now
             to_check.append(worker.key)
     return frozen.replace(local, disconnected=gone), tuple(to_check)
@@ -234,9 +272,13 @@ def node_is_gone(local: LocalObservations, node: str, now: float, *, at_least: f
     return is_unresponsive(local, key, now) and local.streams[key].silence(now) >= at_least
 
 
-def has_heartbeat_since(log_state: LogState, local: LocalObservations, worker: str, at: float) -> bool:
+def has_heartbeat_since(
+    log_state: LogState, local: LocalObservations, worker: str, at: float
+) -> bool:
     """Return whether the worker's current incarnation has sent a heartbeat after `at`."""
-    window, heartbeat, known = local.streams.get(worker), local.heartbeats.get(worker), log_state.workers.get(worker)
+    window = local.streams.get(worker)
+    heartbeat = local.heartbeats.get(worker)
+    known = log_state.workers.get(worker)
     return (
         window is not None
         and heartbeat is not None
@@ -249,9 +291,16 @@ def has_heartbeat_since(log_state: LogState, local: LocalObservations, worker: s
 def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
     """Estimate the latency in milliseconds from a heartbeat's sender to each other node.
 
-    The estimate is the round-trip time plus, on slow links, the time to transfer one all-reduce chunk.
+    The estimate is the round-trip time plus, on slow links, the time to transfer one all-reduce
+    chunk.
     """
-    transfer_ms = {node: 1e3 * CHUNK_BYTES / rate for node, rate in heartbeat.bandwidth.items() if 0 < rate < SLOW_LINK}
+    transfer_ms = {
+        node: 1e3 * CHUNK_BYTES / rate
+        for node, rate in heartbeat.bandwidth.items()
+        if 0 < rate < SLOW_LINK
+    }
     return (
-        {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()} if transfer_ms else heartbeat.rtt
+        {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()}
+        if transfer_ms
+        else heartbeat.rtt
     )

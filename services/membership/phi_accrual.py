@@ -1,9 +1,9 @@
 """The phi accrual failure detector, which rates how unlikely a delay of heartbeats is.
 
-phi = -log10(P(a heartbeat arrives later than now)), assuming normally distributed intervals with the mean and standard
-deviation of the recent ones (Hayashibara et al., 2004, with Akka's acceptable heartbeat pause). phi 3 corresponds to a
-probability of 1e-3, and phi 8 to 1e-8. All times come from the receiver's monotonic clock, so clock skew between hosts
-has no effect.
+phi = -log10(P(a heartbeat arrives later than now)), assuming normally distributed intervals with
+the mean and standard deviation of the recent ones (Hayashibara et al., 2004, with Akka's acceptable
+heartbeat pause). phi 3 corresponds to a probability of 1e-3, and phi 8 to 1e-8. All times come from
+the receiver's monotonic clock, so clock skew between hosts has no effect.
 """
 
 from __future__ import annotations
@@ -17,19 +17,26 @@ LATE = 2.0  # Threshold at which late heartbeats corroborate independent gossip 
 SLOW = 3.0
 EVIDENCE = 8.0
 SIZE = 32  # Number of intervals in a window: 8 s at 4 Hz.
-MIN_SAMPLES = 4  # Number of intervals after which the measured statistics replace the initial estimate.
+# Number of intervals after which the measured statistics replace the initial estimate.
+MIN_SAMPLES = 4
 PAUSE = 0.25  # Acceptable pause in seconds, which tolerates one lost heartbeat.
-MIN_DEVIATION = 0.15  # Seconds. A busy but healthy two-core machine can delay a thread by this much.
+# Seconds. A busy but healthy two-core machine can delay a thread by this much.
+MIN_DEVIATION = 0.15
 MAX_PHI = 300.0  # Upper bound of phi. The normal tail underflows to 0 at about this value.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Window:
-    """The recent heartbeat intervals of one sender. Immutable; times are local monotonic seconds."""
+    """The recent heartbeat intervals of one sender.
 
-    last: float  # Start of the current timeout: the latest heartbeat, or a later call of `restart_timeout`.
+    Immutable; times are local monotonic seconds.
+    """
+
+    # Start of the current timeout: the latest heartbeat, or a later call of `restart_timeout`.
+    last: float
     intervals: tuple[float, ...] = ()  # The latest `SIZE` intervals.
-    expected: float = INTERVAL  # Mean interval; an estimate until enough intervals have been measured.
+    # Mean interval; an estimate until enough intervals have been measured.
+    expected: float = INTERVAL
     last_received: float = -math.inf  # Time of the latest actual heartbeat.
 
     def with_heartbeat(self, now: float) -> Window:
@@ -40,7 +47,9 @@ class Window:
         cap = 4 * (self.expected if len(self.intervals) < MIN_SAMPLES else INTERVAL)
         intervals = (*self.intervals, min(max(0.0, now - self.last), cap))[-SIZE:]
         known = len(intervals) >= MIN_SAMPLES
-        return Window(now, intervals, sum(intervals) / len(intervals) if known else self.expected, now)
+        return Window(
+            now, intervals, sum(intervals) / len(intervals) if known else self.expected, now
+        )
 
     def restart_timeout(self, now: float) -> Window:
         """Return a copy of the heartbeat history whose timeout restarts at `now`, without recording an interval.
@@ -62,7 +71,8 @@ class Window:
             mean = self.expected
             variance = sum((x - mean) ** 2 for x in self.intervals) / count
         else:
-            mean, variance = self.expected, (self.expected / 2) ** 2
+            mean = self.expected
+            variance = (self.expected / 2) ** 2
         deviation = max(math.sqrt(variance), MIN_DEVIATION)
         z = (self.silence(now) - mean - PAUSE) / deviation
         tail = 0.5 * math.erfc(z / math.sqrt(2.0))

@@ -1,17 +1,19 @@
 """Temporarily blocks new workers on nodes that repeatedly disconnect or whose workers repeatedly fail.
 
-Each rejoin requires a membership change and a state transfer, and each failure interrupts a step. New workers on an
-unreliable node are therefore not admitted for an exponentially growing period. Running workers are not affected. All
-times are Unix timestamps from the broker, so all service instances reach the same decision.
+Each rejoin requires a membership change and a state transfer, and each failure interrupts a step.
+New workers on an unreliable node are therefore not admitted for an exponentially growing period.
+Running workers are not affected. All times are Unix timestamps from the broker, so all service
+instances reach the same decision.
 
-*Flapping.* A node may rejoin three times without penalty. Each further rejoin causes a backoff of 5 s, 10 s, 20 s and
-so on, up to one minute. The rejoin count decreases by one for each minute without a rejoin, as in route flap damping
-(RFC 2439).
+*Flapping.* A node may rejoin three times without penalty. Each further rejoin causes a backoff of 5
+s, 10 s, 20 s and so on, up to one minute. The rejoin count decreases by one for each minute without
+a rejoin, as in route flap damping (RFC 2439).
 
-*Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4 minutes and so on, up to
-one hour. The backoff level decreases by one for each hour after a quarantine. Processes that were terminated externally
-are not counted. If another node has more than half as many failures, the training script is the likely cause, which
-`run_outcome` handles. The only node of a job is never quarantined for failures.
+*Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4
+minutes and so on, up to one hour. The backoff level decreases by one for each hour after a
+quarantine. Processes that were terminated externally are not counted. If another node has more than
+half as many failures, the training script is the likely cause, which `run_outcome` handles. The
+only node of a job is never quarantined for failures.
 """
 
 from __future__ import annotations
@@ -29,16 +31,19 @@ FREE_FLAPS = 3  # Number of rejoins without penalty, which allows for rolling re
 BACKOFF = 5.0  # First backoff in seconds; doubles with each flap.
 MAX_BACKOFF = 60.0
 FLAP_DECAY = 60.0  # Seconds without a rejoin after which one flap is forgiven.
-SAME_FLAP = 2.0  # Evicted workers of one node that rejoin within this many seconds count as one flap.
+# Evicted workers of one node that rejoin within this many seconds count as one flap.
+SAME_FLAP = 2.0
 
 FAILURES = 3  # Number of worker failures that quarantine a node.
 WINDOW = 600.0  # Seconds for which a failure counts.
-OTHERS_SHARE = 0.5  # A node is not quarantined if another node has more than this fraction of its failures.
+# A node is not quarantined if another node has more than this fraction of its failures.
+OTHERS_SHARE = 0.5
 QUARANTINE = 60.0  # First quarantine in seconds; doubles each time.
 MAX_QUARANTINE = 3600.0
 QUARANTINE_DECAY = 3600.0  # Seconds after a quarantine after which one level is forgiven.
 
-SLACK = 5.0  # Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
+# Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
+SLACK = 5.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -81,7 +86,10 @@ def rejoined(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
 
 
 def record_worker_rejoin(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
-    """Record that an evicted worker rejoined. Workers of one node that rejoin together are counted once."""
+    """Record that an evicted worker rejoined.
+
+    Workers of one node that rejoin together are counted once.
+    """
     return damper if damper.rejoins and at - damper.flapped_at < SAME_FLAP else rejoined(damper, at)
 
 
@@ -94,11 +102,19 @@ def backoff_seconds(flaps: int) -> float:
 
 def is_external(event: WorkerExited) -> bool:
     """Return whether a user or the platform terminated the process, so that neither script nor node is at fault."""
-    return -event.code in (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM) and not event.out_of_memory
+    return (
+        -event.code in (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM)
+        and not event.out_of_memory
+    )
 
 
 def failed(
-    dampers: Mapping[str, NodeFailureHistory], node: str, at: float, text: str, *, alone: bool = False
+    dampers: Mapping[str, NodeFailureHistory],
+    node: str,
+    at: float,
+    text: str,
+    *,
+    alone: bool = False,
 ) -> Mapping[str, NodeFailureHistory]:
     """Record a worker failure on a node, and return the updated failure histories of all nodes.
 
@@ -112,9 +128,15 @@ def failed(
     recent = tuple(f for f in damper.failures if at - f[0] < WINDOW)
     damper = dataclasses.replace(damper, failures=(*recent, (at, text)), failed=damper.failed + 1)
     others = max((_recent(d, at) for name, d in dampers.items() if name != node), default=0)
-    if not alone and len(damper.failures) >= FAILURES and others <= OTHERS_SHARE * len(damper.failures):
+    if (
+        not alone
+        and len(damper.failures) >= FAILURES
+        and others <= OTHERS_SHARE * len(damper.failures)
+    ):
         span = _span(at - damper.failures[0][0])
-        damper = _quarantined(damper, at, f"{len(damper.failures)} workers failed within {span} (last error: {text})")
+        damper = _quarantined(
+            damper, at, f"{len(damper.failures)} workers failed within {span} (last error: {text})"
+        )
     return {**dampers, node: damper}
 
 
@@ -123,7 +145,10 @@ def quarantine(
 ) -> Mapping[str, NodeFailureHistory]:
     """Quarantine a node regardless of its failure count, and return the updated failure histories of all nodes."""
     damper = dampers.get(node, NodeFailureHistory())
-    return {**dampers, node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason)}
+    return {
+        **dampers,
+        node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason),
+    }
 
 
 def _recent(damper: NodeFailureHistory, at: float) -> int:
@@ -151,7 +176,8 @@ def quarantine_seconds(number: int) -> float:
 def active_quarantine(damper: NodeFailureHistory, at: float) -> Quarantine | None:
     """Return a node's active backoff or quarantine at broker time `at`, whichever ends later, or ``None``.
 
-    A period that starts in the future is ignored, because it means that the broker's clock was set back.
+    A period that starts in the future is ignored, because it means that the broker's clock was set
+    back.
     """
     found = []
     if damper.flapped_at - SLACK <= at < damper.backoff_until:
@@ -161,11 +187,15 @@ def active_quarantine(damper: NodeFailureHistory, at: float) -> Quarantine | Non
     seconds = quarantine_seconds(damper.quarantines)
     if damper.quarantined_until - seconds - SLACK <= at < damper.quarantined_until:
         reason = f"quarantined for {seconds:g} s: {damper.why}"
-        found.append(Quarantine("failing", damper.quarantined_until, seconds, damper.failed, reason))
+        found.append(
+            Quarantine("failing", damper.quarantined_until, seconds, damper.failed, reason)
+        )
     return max(found, key=lambda k: k.until, default=None)
 
 
-def active_quarantines(dampers: Mapping[str, NodeFailureHistory], at: float) -> dict[str, Quarantine]:
+def active_quarantines(
+    dampers: Mapping[str, NodeFailureHistory], at: float
+) -> dict[str, Quarantine]:
     """Return the nodes that are in backoff or quarantine at broker time `at`."""
     found = ((node, active_quarantine(damper, at)) for node, damper in dampers.items())
     return {node: why for node, why in found if why is not None}

@@ -1,8 +1,9 @@
 """Decides whether a run has completed, stopped or failed, and finds the root cause of a failure.
 
-A run fails if the script raises before the first step is committed, if the same step fails repeatedly, if the
-restart limit is exceeded, or if the final weights contain NaN or cannot be saved. The root cause is the first of the
-related failures in the event log, skipping secondary errors such as lost connections.
+A run fails if the script raises before the first step is committed, if the same step fails
+repeatedly, if the restart limit is exceeded, or if the final weights contain NaN or cannot be
+saved. The root cause is the first of the related failures in the event log, skipping secondary
+errors such as lost connections.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ from .ring import ring_retries
 from .state import Failure, LocalObservations, LogState
 
 RETRIES = 3  # Number of restarts allowed after identical failures without progress.
-REPEAT_WINDOW = 10  # Failures at the same step count as repeats if they occur within this many committed steps.
-DIVERGENCE_WINDOW = 1000  # Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
-STOP_TIMEOUT = 5.0  # Seconds after which an immediate stop ends the run, even if some exits have not been reported.
+# Failures at the same step count as repeats if they occur within this many committed steps.
+REPEAT_WINDOW = 10
+# Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
+DIVERGENCE_WINDOW = 1000
+# Seconds after which an immediate stop ends the run, even if some exits have not been reported.
+STOP_TIMEOUT = 5.0
 _SECONDARY_ERRORS = frozenset(
     {
         "BrokenPipeError",
@@ -40,7 +44,9 @@ _SECONDARY_ERRORS = frozenset(
 )
 
 
-def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float) -> JobFinished | None:
+def outcome(
+    log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float
+) -> JobFinished | None:
     """Return the event that ends the run, or ``None`` if the run continues."""
     if not log_state.open:
         return None
@@ -54,14 +60,19 @@ def outcome(log_state: LogState, local: LocalObservations, alive: Collection[Mem
     ):
         reason = log_state.stop.reason or "a stop was requested"
         missing = log_state.stop.missing_nodes
-        return _finished(log_state, "failed" if missing else "stopped", reason, missing_nodes=missing)
+        return _finished(
+            log_state, "failed" if missing else "stopped", reason, missing_nodes=missing
+        )
     if _never_joined(log_state):
         return _finished(log_state, "completed", "the script exited with code 0 on every node")
     return _after_last_node(log_state)
 
 
 def _after_last_node(log_state: LogState) -> JobFinished | None:
-    """End a run whose last agent has exited by itself. An agent that was asked to leave only interrupts the run."""
+    """End a run whose last agent has exited by itself.
+
+    An agent that was asked to leave only interrupts the run.
+    """
     last = log_state.last_exit
     if last is None or not all(node.left for node in log_state.nodes.values()):
         return None
@@ -76,23 +87,34 @@ def _after_last_node(log_state: LogState) -> JobFinished | None:
 
 
 def count_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> int:
-    """Return for how many nodes the other nodes are waiting. A node whose workers are starting is not missing."""
+    """Return for how many nodes the other nodes are waiting.
+
+    A node whose workers are starting is not missing.
+    """
     is_training = log_state.world is not None and log_state.world.status == "running"
     is_leasing = any(process in log_state.living for process in log_state.leasing)
     if log_state.spec is None or is_training or is_leasing:
         return 0
-    present = [name for name, node in log_state.nodes.items() if not node.left and not node_is_gone(local, name, now)]
+    present = [
+        name
+        for name, node in log_state.nodes.items()
+        if not node.left and not node_is_gone(local, name, now)
+    ]
     return max(0, log_state.spec.min_nodes - len(present)) if present else 0
 
 
-def stop_for_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> JobStopRequested | None:
+def stop_for_missing_nodes(
+    log_state: LogState, local: LocalObservations, now: float
+) -> JobStopRequested | None:
     """Return the request that makes the workers save and exit, once nodes have been missing for `join_timeout`."""
     if log_state.spec is None or log_state.stop is not None or local.missing_since is None:
         return None
     if not 0 < log_state.spec.join_timeout <= now - local.missing_since:
         return None
     awaited = format_count(count_missing_nodes(log_state, local, now), "more node")
-    return JobStopRequested(reason=describe_timeout(log_state.spec.join_timeout, awaited), missing_nodes=True)
+    return JobStopRequested(
+        reason=describe_timeout(log_state.spec.join_timeout, awaited), missing_nodes=True
+    )
 
 
 def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
@@ -107,7 +129,9 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
         _repeated_divergence,
         _restart_limit,
     ]
-    ours = dataclasses.replace(log_state, failures=tuple(f for f in log_state.failures if not f.leased))
+    ours = dataclasses.replace(
+        log_state, failures=tuple(f for f in log_state.failures if not f.leased)
+    )
     for rule in rules if alive else [*rules, _all_agents_gave_up]:
         seen = log_state if rule in (_restart_limit, _all_agents_gave_up) else ours
         burst, reason = rule(seen) if seen.failures else ((), "")
@@ -116,7 +140,8 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
             root = next((f for f in burst if f.error_type not in _SECONDARY_ERRORS), burst[0])
             log = f" (log: {root.log})" if root.log else ""
             text = f"{root.worker}: {root.text}{log}; {reason}"
-            # A worker raises in a step only after the earlier steps are committed, but their records may be lost.
+            # A worker raises in a step only after the earlier steps are committed, but their
+            # records may be lost.
             steps = burst[-1].step if burst[-1].cause == "exception" else 0
             return _finished(log_state, "failed", text, root_worker=root.worker, min_steps=steps)
     return None
@@ -125,8 +150,13 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
 def _before_the_first_step(log_state: LogState) -> tuple[Sequence[Failure], str]:
     if log_state.has_committed:
         return (), ""
-    burst = [f for f in log_state.failures if f.cause == "exception" or (not f.registered and f.cause == "exit")]
-    if log_state.terms is None:  # No worker has started a training loop, so the job may only use leases.
+    burst = [
+        f
+        for f in log_state.failures
+        if f.cause == "exception" or (not f.registered and f.cause == "exit")
+    ]
+    # No worker has started a training loop, so the job may only use leases.
+    if log_state.terms is None:
         return burst, "not retrying, because the script would fail again"
     return burst, "not retrying, because the script failed before the first step"
 
@@ -137,9 +167,13 @@ def _usage_error(log_state: LogState) -> tuple[Sequence[Failure], str]:
     While other workers are still running, the error could be specific to one machine.
     """
     last = log_state.failures[-1]
-    if not last.usage_error or any(log_state.ending(member) is None for member in log_state.members):
+    if not last.usage_error or any(
+        log_state.ending(member) is None for member in log_state.members
+    ):
         return (), ""
-    return [f for f in log_state.failures if f.text == last.text], "not retrying, because the usage error would recur"
+    return [
+        f for f in log_state.failures if f.text == last.text
+    ], "not retrying, because the usage error would recur"
 
 
 def _repeated_startup_failure(log_state: LogState) -> tuple[Sequence[Failure], str]:
@@ -158,12 +192,22 @@ def _repeated_step_failure(log_state: LogState) -> tuple[Sequence[Failure], str]
     burst = [
         f
         for f in log_state.failures
-        if f.is_script_error and f.step == last.step and abs(f.committed - last.committed) <= REPEAT_WINDOW
+        if f.is_script_error
+        and f.step == last.step
+        and abs(f.committed - last.committed) <= REPEAT_WINDOW
     ]
-    if not last.is_script_error or len(burst) <= RETRIES or not ring_retries.is_exhausted(log_state):
+    if (
+        not last.is_script_error
+        or len(burst) <= RETRIES
+        or not ring_retries.is_exhausted(log_state)
+    ):
         return (), ""
-    # The message has no count, because other workers may still fail. The run summary reports the total.
-    return burst, f"step {last.step} failed repeatedly, which indicates a problem in the script or its data"
+    # The message has no count, because other workers may still fail. The run summary reports the
+    # total.
+    return (
+        burst,
+        f"step {last.step} failed repeatedly, which indicates a problem in the script or its data",
+    )
 
 
 def _repeated_divergence(log_state: LogState) -> tuple[Sequence[Failure], str]:
@@ -179,9 +223,9 @@ def _repeated_divergence(log_state: LogState) -> tuple[Sequence[Failure], str]:
     if last.error_type != "Diverged" or len(burst) <= RETRIES:
         return (), ""
     return burst, (
-        f"the weights diverged after each of {RETRIES} restarts. Code after the micro-batch loop must depend only "
-        "on values that all workers share (step.loss, step.metrics, tracked state), not on the time, a file, "
-        "ring.id or a local loss"
+        f"the weights diverged after each of {RETRIES} restarts. Code after the micro-batch loop "
+        "must depend only on values that all workers share (step.loss, step.metrics, tracked "
+        "state), not on the time, a file, ring.id or a local loss"
     )
 
 
@@ -204,7 +248,11 @@ def _all_agents_gave_up(log_state: LogState) -> tuple[Sequence[Failure], str]:
     """
     gave_up = bool(log_state.nodes) and all(node.gave_up for node in log_state.nodes.values())
     endings = [log_state.ending(started) for started in log_state.started.values()]
-    if log_state.stop is not None or not gave_up or not all(e and e.how in ("died", "evicted") for e in endings):
+    if (
+        log_state.stop is not None
+        or not gave_up
+        or not all(e and e.how in ("died", "evicted") for e in endings)
+    ):
         return (), ""
     return _latest_failures(log_state), "no node can continue"
 
@@ -238,11 +286,17 @@ def _never_joined(log_state: LogState) -> bool:
     if log_state.spec is None or log_state.workers or not log_state.nodes:
         return False
     endings = [log_state.ending(started) for started in log_state.started.values()]
-    clean = [e for e in endings if e and (e.code == 0 or (e.asked_to_leave and e.code == 128 + signal.SIGTERM))]
+    clean = [
+        e
+        for e in endings
+        if e and (e.code == 0 or (e.asked_to_leave and e.code == 128 + signal.SIGTERM))
+    ]
     if all(e.asked_to_leave for e in clean):
         return False  # No script has reached its end.
     expected = sum(node.nproc for node in log_state.nodes.values())
-    return len(log_state.nodes) >= log_state.spec.min_nodes and len(clean) == len(endings) >= max(expected, 1)
+    return len(log_state.nodes) >= log_state.spec.min_nodes and len(clean) == len(endings) >= max(
+        expected, 1
+    )
 
 
 def _finished(

@@ -1,7 +1,9 @@
-"""Opens and ends runs on request, and continues a remembered run in a new event log. All functions are pure.
+"""Opens and ends runs on request, and continues a remembered run in a new event log.
 
-No other process publishes `job.submitted` or `job.finished`. These decisions never wait for checkpoint storage, which
-only the launchers read. See docs/design/runs.md.
+All functions are pure.
+
+No other process publishes `job.submitted` or `job.finished`. These decisions never wait for
+checkpoint storage, which only the launchers read. See docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -32,31 +34,44 @@ from .state import LogState, RunRequests, put
 
 REQUEST_LIFETIME = 15.0  # A launcher repeats its request for as long as it waits.
 GENERATIONS_PER_LOG = 1_000_000
-"""An old log may still be in use behind a partition. Handshakes and checkpoint IDs must differ between the sides."""
+"""An old log may still be in use behind a partition.
+
+Handshakes and checkpoint IDs must differ between the sides.
+"""
 
 
 def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: float) -> RunRequests:
-    """Apply an event that `log_state` already includes. Return the same object if the event has no effect."""
+    """Apply an event that `log_state` already includes.
+
+    Return the same object if the event has no effect.
+    """
     match event:
         case RunRequested(after=runs.submitted_seq) if event.spec.run not in runs.decided:
             runs = replace(runs, new=event.spec, requested_at=at)
         case RunRemembered():
             known = runs.remembered.get(event.spec.run, event)
-            runs = replace(runs, remembered=put(runs.remembered, event.spec.run, max(known, event, key=_recency)))
+            runs = replace(
+                runs,
+                remembered=put(runs.remembered, event.spec.run, max(known, event, key=_recency)),
+            )
         case RunEndRequested(run=log_state.run) if runs.end is None:
             runs = replace(runs, end=event)
         case RunRefused():
             runs = replace(runs, decided=runs.decided | {event.run})
         case JobSubmitted():
             runs = RunRequests(seq, runs.remembered, runs.decided | {event.run}, runs.has_started)
-        case WorldChanged(status="running") | WorkerLeasing() if log_state.open and event.run == log_state.run:
+        case WorldChanged(status="running") | WorkerLeasing() if (
+            log_state.open and event.run == log_state.run
+        ):
             runs = runs if runs.has_started else replace(runs, has_started=True)
         case JobScaled() | HostsListed() | JobStopRequested():
             runs = replace(runs, standing=runs.standing | {type(event)})
     return runs
 
 
-def propose(runs: RunRequests, log_state: LogState, broker_time: float) -> JobFinished | list[Publication]:
+def propose(
+    runs: RunRequests, log_state: LogState, broker_time: float
+) -> JobFinished | list[Publication]:
     """Return the end of the current run, or the events that must precede any other decision."""
     if log_state.open and runs.end is not None:
         return _end_on_request(runs, log_state, runs.end)
@@ -75,11 +90,17 @@ def _recency(memory: RunRemembered) -> tuple[int, int]:
 
 def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = False) -> JobFinished:
     return JobFinished(
-        run=request.run, outcome=request.outcome, reason=request.reason, step=log_state.committed, withdrawn=withdrawn
+        run=request.run,
+        outcome=request.outcome,
+        reason=request.reason,
+        step=log_state.committed,
+        withdrawn=withdrawn,
     )
 
 
-def _end_on_request(runs: RunRequests, log_state: LogState, request: RunEndRequested) -> JobFinished:
+def _end_on_request(
+    runs: RunRequests, log_state: LogState, request: RunEndRequested
+) -> JobFinished:
     """Withdraw a new run that has lost its claim, because the holders of the term may need its nodes and its broker."""
     is_new = log_state.spec is not None and log_state.spec.continuation is None
     if request.superseded and is_new and not runs.has_started:
@@ -87,14 +108,20 @@ def _end_on_request(runs: RunRequests, log_state: LogState, request: RunEndReque
     return _end(log_state, request)
 
 
-def _open(runs: RunRequests, log_state: LogState, spec: JobSubmitted, reason: str) -> JobFinished | list[Publication]:
+def _open(
+    runs: RunRequests, log_state: LogState, spec: JobSubmitted, reason: str
+) -> JobFinished | list[Publication]:
     if log_state.open:
         request = RunEndRequested(run=log_state.run, outcome="stopped", reason=reason)
         return _end(log_state, request, withdrawn=spec.continuation is not None)
-    return [Publication(spec, id=f"{spec.run}/{runs.submitted_seq}", expect_last=runs.submitted_seq)]
+    return [
+        Publication(spec, id=f"{spec.run}/{runs.submitted_seq}", expect_last=runs.submitted_seq)
+    ]
 
 
-def _continue(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> JobFinished | list[Publication]:
+def _continue(
+    runs: RunRequests, log_state: LogState, memory: RunRemembered
+) -> JobFinished | list[Publication]:
     """Continue a remembered run in the next term, unless a later run may have trained."""
     spec = memory.spec
     current = log_state.spec
@@ -102,7 +129,9 @@ def _continue(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> 
     has_missed_term = spec.term is not None and current_term > spec.term + 1
     is_continuing = current is not None and current.continuation is not None
     if runs.has_started or has_missed_term or is_continuing:
-        refusal = RunRefused(run=spec.run, reason=f"run {log_state.run} has replaced run {spec.run}")
+        refusal = RunRefused(
+            run=spec.run, reason=f"run {log_state.run} has replaced run {spec.run}"
+        )
         return [Publication(refusal, id=f"refused/{spec.run}")]
     term = None if spec.term is None else max(spec.term, current_term) + 1
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1

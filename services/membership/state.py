@@ -1,8 +1,9 @@
 """The membership service's immutable state for one job.
 
-`LogState` is derived from the event log, so it is equal in all instances that have read the same log, including one
-that was restarted. `LocalObservations` holds what only this process has observed, such as heartbeat times and
-disconnect notifications. Decisions need both, but local observations are simply collected again after a restart.
+`LogState` is derived from the event log, so it is equal in all instances that have read the same
+log, including one that was restarted. `LocalObservations` holds what only this process has
+observed, such as heartbeat times and disconnect notifications. Decisions need both, but local
+observations are simply collected again after a restart.
 """
 
 from __future__ import annotations
@@ -64,7 +65,8 @@ class StepRange:
 class ResizePlan:
     """The preparations for the resize that is to follow an attempt. See ``resize_plan.py``."""
 
-    requests: Mapping[str, int] = dataclasses.field(default_factory=dict)  # The future number of ranks, by node.
+    # The future number of ranks, by node.
+    requests: Mapping[str, int] = dataclasses.field(default_factory=dict)
     layout: Layout = ()  # The latest one that was announced.
     prepared: frozenset[str] = frozenset()
     ready: bool = False
@@ -80,7 +82,9 @@ class MemberIndex:
     @functools.cached_property
     def ranks(self) -> dict[WorkerIncarnation, int]:
         """The rank of each process."""
-        return {(member.worker, member.incarnation): rank for rank, member in enumerate(self.members)}
+        return {
+            (member.worker, member.incarnation): rank for rank, member in enumerate(self.members)
+        }
 
     @functools.cached_property
     def workers(self) -> dict[str, list[str]]:
@@ -97,24 +101,34 @@ class Attempt:
 
     generation: int
     members: tuple[Member, ...]  # In rank order.
-    exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)  # By worker, in log order.
+    # By worker, in log order.
+    exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """The nodes that were lost during this attempt, each with the reason. Their ranks will not report an exit."""
-    planned: str = ""  # Why the attempt is stopped deliberately. Failures that follow such a stop do not count.
+    """The nodes that were lost during this attempt, each with the reason.
+
+    Their ranks will not report an exit.
+    """
+    # Why the attempt is stopped deliberately. Failures that follow such a stop do not count.
+    planned: str = ""
     stopping: bool = False  # The agents have been asked to stop the ranks.
     failure: WorkerFailed | None = None  # The root cause, once it has been published.
     started_at: float = 0.0  # On the broker's clock.
     plan: ResizePlan = ResizePlan()
-    retry_pause: float = 0.0  # Seconds between the failure of this attempt and the start of the next one.
-    retry_at: float | None = None  # The end of that pause on the broker's clock, once it has been announced.
-    fault_report: NumericalFaultReported | None = None  # The numerical fault that ends this attempt.
+    # Seconds between the failure of this attempt and the start of the next one.
+    retry_pause: float = 0.0
+    # The end of that pause on the broker's clock, once it has been announced.
+    retry_at: float | None = None
+    # The numerical fault that ends this attempt.
+    fault_report: NumericalFaultReported | None = None
     has_unhealthy_node: bool = False  # Whether one of its nodes has since failed a health check.
     restored_step: int | None = None  # The step at which `reknit.State` has started or resumed.
-    rejection: str | None = None  # Why the ranks cannot run at this size, if they have reported that.
+    # Why the ranks cannot run at this size, if they have reported that.
+    rejection: str | None = None
     has_failed_size: bool = False  # Whether its failure counts against its world size.
     limited: SizeLimited | None = None  # The latest one that was announced.
     limit_announcements: int = 0
-    index: MemberIndex = dataclasses.field(default=MemberIndex(), compare=False, repr=False)  # Shared by all copies.
+    # Shared by all copies.
+    index: MemberIndex = dataclasses.field(default=MemberIndex(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.index.members is not self.members:
@@ -123,7 +137,11 @@ class Attempt:
     @property
     def has_failed(self) -> bool:
         """Whether a rank has failed or a node was lost."""
-        return self.failure is not None or bool(self.lost) or any(not e.expected for e in self.exits.values())
+        return (
+            self.failure is not None
+            or bool(self.lost)
+            or any(not e.expected for e in self.exits.values())
+        )
 
     @property
     def nodes(self) -> set[str]:
@@ -138,7 +156,11 @@ class Attempt:
     @property
     def is_running(self) -> bool:
         """Whether any rank has neither reported its exit nor been lost with its node."""
-        lost = sum(worker not in self.exits for node in self.lost for worker in self.index.workers.get(node, ()))
+        lost = sum(
+            worker not in self.exits
+            for node in self.lost
+            for worker in self.index.workers.get(node, ())
+        )
         return len(self.exits) + lost < len(self.members)
 
     @property
@@ -148,7 +170,9 @@ class Attempt:
 
     def is_running_on(self, node: str) -> bool:
         """Return whether a node has not been lost, and has a rank that has not reported its exit."""
-        return node not in self.lost and any(worker not in self.exits for worker in self.index.workers.get(node, ()))
+        return node not in self.lost and any(
+            worker not in self.exits for worker in self.index.workers.get(node, ())
+        )
 
     @property
     def suspects(self) -> tuple[Member, ...]:
@@ -166,22 +190,33 @@ class Attempt:
 class Growth:
     """What the resizes of a run have cost. Times are on the broker's clock. See ``growth.py``."""
 
-    setup_seconds: float = 0.0  # The latest measurement of the time from the start of the ranks until they train.
+    # The latest measurement of the time from the start of the ranks until they train.
+    setup_seconds: float = 0.0
     backoff: float = float("-inf")
-    """The seconds of backoff that remained when the previous attempt ended. A negative value is a credit."""
-    rejections: int = 0  # The attempts that have rejected their size since the job last trained with a new node.
-    new_nodes: frozenset[str] = frozenset()  # The nodes that were admitted since the backoff last expired.
+    """The seconds of backoff that remained when the previous attempt ended.
+
+    A negative value is a credit.
+    """
+    # The attempts that have rejected their size since the job last trained with a new node.
+    rejections: int = 0
+    # The nodes that were admitted since the backoff last expired.
+    new_nodes: frozenset[str] = frozenset()
     is_flapping: bool = False  # Whether such a node has left.
-    stable_spares: frozenset[str] = frozenset()  # The nodes that have been waiting since before the backoff began.
-    requested: frozenset[str] = frozenset()  # The nodes that were waiting when a user last changed the job.
+    # The nodes that have been waiting since before the backoff began.
+    stable_spares: frozenset[str] = frozenset()
+    # The nodes that were waiting when a user last changed the job.
+    requested: frozenset[str] = frozenset()
     # The remaining fields describe the latest attempt.
-    downtime: float | None = None  # The seconds without training before its start, if they count toward the backoff.
+    # The seconds without training before its start, if they count toward the backoff.
+    downtime: float | None = None
     cost_factor: int = 1  # The multiple of the cost of its start that counts toward the backoff.
     has_stepped: bool = False
     stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
     has_waited: bool = False  # Whether the job has since waited for missing nodes or for a retry.
-    departed: frozenset[str] = frozenset()  # Its nodes that have left or were lost, even if they have returned.
-    arrivals: tuple[float, float] | None = None  # The first and the latest time of a series of arrivals.
+    # Its nodes that have left or were lost, even if they have returned.
+    departed: frozenset[str] = frozenset()
+    # The first and the latest time of a series of arrivals.
+    arrivals: tuple[float, float] | None = None
     announced: GrowthDeferred | None = None
     announcements: int = 0
 
@@ -190,7 +225,8 @@ class Growth:
 class Rollbacks:
     """What a run remembers of its numerical faults. See ``rollbacks.py``."""
 
-    checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)  # For the next attempt.
+    # For the next attempt.
+    checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)
     good_step: int = 0  # The step to which the latest rollback has returned.
     without_progress: int = 0  # The number of rollbacks since that step last increased.
 
@@ -199,12 +235,17 @@ class Rollbacks:
 class Attempts:
     """The state of a run in restart mode: the latest launch of its ranks, the ready nodes and the latest failure."""
 
-    ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)  # By node, in order of arrival.
-    ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Of each node's latest `node.ready`.
-    spare_announcements: tuple[int, ...] = ()  # Those of `ready_seqs` that the latest attempt did not use.
+    # By node, in order of arrival.
+    ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)
+    # Of each node's latest `node.ready`.
+    ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # Those of `ready_seqs` that the latest attempt did not use.
+    spare_announcements: tuple[int, ...] = ()
     latest: Attempt | None = None
-    last_signature: str = ""  # Signature of the latest failure; empty if the job has made progress since.
-    last_steps: StepRange | None = None  # The steps reached at the latest failure for which they are known.
+    # Signature of the latest failure; empty if the job has made progress since.
+    last_signature: str = ""
+    # The steps reached at the latest failure for which they are known.
+    last_steps: StepRange | None = None
     restarts_without_progress: int = 0
     series: FailureSeries | None = None
     worked_seconds: float = 0.0  # The time for which the attempts that have ended were training.
@@ -218,7 +259,8 @@ class Attempts:
     unhealthy: frozenset[str] = frozenset()  # The nodes whose latest health check has failed.
     rollbacks: Rollbacks = Rollbacks()
     size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
-    fallback_nodes: tuple[str, ...] = ()  # The nodes that last ran at the size `size_limits.fallback`.
+    # The nodes that last ran at the size `size_limits.fallback`.
+    fallback_nodes: tuple[str, ...] = ()
     uses_state: bool = False  # Whether any attempt has reached a loop of `reknit.State`.
 
 
@@ -226,18 +268,23 @@ class Attempts:
 
 
 Link: TypeAlias = tuple[str, str]
-"""A directed link: the connecting worker and the accepting worker. A firewall may block only one direction."""
+"""A directed link: the connecting worker and the accepting worker.
+
+A firewall may block only one direction.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LinkHistory:
     """The connectivity observed in consecutive attempts to connect a ring, since the last committed step.
 
-    Only a link that fails to connect is evidence of a partition. A link that connected and broke later is not.
+    Only a link that fails to connect is evidence of a partition. A link that connected and broke
+    later is not.
     """
 
     unmade: frozenset[Link] = frozenset()  # Links that failed to connect at least once.
-    made: frozenset[Link] = frozenset()  # Links of the same attempts that were not reported as failed.
+    # Links of the same attempts that were not reported as failed.
+    made: frozenset[Link] = frozenset()
 
     def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:
         """Return the connection history updated with one more attempt to connect these workers in a ring.
@@ -253,7 +300,8 @@ class LinkHistory:
     def among(self, workers: Collection[str]) -> LinkHistory:
         """Return the history of successful and failed connections, restricted to those between the given workers."""
         unmade, made = (
-            frozenset((a, b) for a, b in some if a in workers and b in workers) for some in (self.unmade, self.made)
+            frozenset((a, b) for a, b in some if a in workers and b in workers)
+            for some in (self.unmade, self.made)
         )
         return LinkHistory(unmade, made)
 
@@ -261,7 +309,9 @@ class LinkHistory:
 def ring_links(members: Sequence[Member]) -> frozenset[Link]:
     """Return the directed links of a ring in the given order."""
     names = [m.worker for m in members]
-    return frozenset(zip(names, names[1:] + names[:1], strict=True)) if len(names) > 1 else frozenset()
+    return (
+        frozenset(zip(names, names[1:] + names[:1], strict=True)) if len(names) > 1 else frozenset()
+    )
 
 
 # --------------------------------------------------------------------------------------------------- The state of a job
@@ -283,12 +333,16 @@ class Worker:
     has_state_of: int = -1
     seq: int = 0  # Stream sequence of the registration, which defines the arrival order.
     current: bool = False
-    """Whether this incarnation has the training state, because it has synced or was a member from the start."""
+    """Whether this incarnation has the training state, because it has synced or was a member from
+    the start.
+    """
     leaving: bool = False
     unsaved: bool = False  # Whether the worker is leaving with steps that no checkpoint contains.
-    frozen: str = ""  # Kernel process state as reported by the agent; empty if the process is running.
+    # Kernel process state as reported by the agent; empty if the process is running.
+    frozen: str = ""
     unreachable: str = ""  # Error of the latest TCP probe that timed out; empty if there was none.
-    content: Content = dataclasses.field(default_factory=Content)  # Fingerprint of the worker's dataset.
+    # Fingerprint of the worker's dataset.
+    content: Content = dataclasses.field(default_factory=Content)
     code: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Digest of each source file, starting with the script itself."""
 
@@ -332,11 +386,14 @@ class Node:
     on: ListedHost | None = None  # The node's entry in the latest host list.
     listed_as: str = ""  # The name under which the node last appeared in a host list.
     left: bool = False
-    capacity: int = 0  # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
+    # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
+    capacity: int = 0
     lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
-    gave_up: bool = False  # Whether the node left because its agent no longer restarts the failed workers.
+    # Whether the node left because its agent no longer restarts the failed workers.
+    gave_up: bool = False
     draining: bool = False
-    liveness: str = ""  # Restart mode: the address that refuses connections once the agent has died.
+    # Restart mode: the address that refuses connections once the agent has died.
+    liveness: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -344,16 +401,20 @@ class Termination:
     """Describes how and why a worker process stopped taking part in a job."""
 
     how: Literal["died", "finished", "left", "evicted"]
-    """The worker died unexpectedly, finished its loop, left on request, or was evicted and may still be running."""
+    """The worker died unexpectedly, finished its loop, left on request, or was evicted and may
+    still be running.
+    """
     evidence: Evidence
     node: str = ""
     code: int | None = None  # Exit status, once the process has been reaped.
-    asked_to_leave: bool = False  # Whether the process exited on request, possibly before the end of its script.
+    # Whether the process exited on request, possibly before the end of its script.
+    asked_to_leave: bool = False
     complete: bool = False  # Whether the worker finished after applying the run's last step.
     step: int = -1
     state_hash: str = ""
     nan_parameter: str = ""  # A trained parameter that contained NaN when the worker finished.
-    save_error: str | None = None  # Why the worker could not confirm that the final checkpoint is durable.
+    # Why the worker could not confirm that the final checkpoint is durable.
+    save_error: str | None = None
     generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
 
 
@@ -366,15 +427,19 @@ class Failure:
     text: str  # Last line of the traceback, or a description of the exit.
     step: int  # The step in progress, or the number of committed steps if that is unknown.
     cause: Literal["exception", "exit", "crash", "external"]
-    """The script raised, exited with an error code, crashed or ran out of memory, or had an external failure."""
+    """The script raised, exited with an error code, crashed or ran out of memory, or had an
+    external failure.
+    """
     error_type: str = ""  # The name of the exception's class.
     usage_error: bool = False  # reknit rejected the script.
     registered: bool = False
     log: str = ""
     committed: int = 0  # Number of committed steps at the time of the failure.
     at: float = 0.0  # Time of the failure, on the broker's clock.
-    leased: bool = False  # Whether the worker was processing a leased shard. The shards service handles such failures.
-    counts: bool = True  # False if another worker's failure in the same attempt already counts as the restart.
+    # Whether the worker was processing a leased shard. The shards service handles such failures.
+    leased: bool = False
+    # False if another worker's failure in the same attempt already counts as the restart.
+    counts: bool = True
 
     @property
     def is_script_error(self) -> bool:
@@ -398,7 +463,8 @@ class RingAttempt:
 class LogState:
     """The state of a job's current run, derived from the event log.
 
-    Derived properties are cached, because they rarely change but are read on every tick for every worker.
+    Derived properties are cached, because they rarely change but are read on every tick for every
+    worker.
     """
 
     spec: JobSubmitted | None = None
@@ -406,28 +472,38 @@ class LogState:
     attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used in restart mode.
     growth: Growth = dataclasses.field(default_factory=Growth)  # Only used in restart mode.
     over: JobFinished | None = None
-    terms: Terms | None = None  # Run configuration of the first accepted worker, which all others must match.
+    # Run configuration of the first accepted worker, which all others must match.
+    terms: Terms | None = None
     content: Content = dataclasses.field(default_factory=Content)
     """Dataset fingerprint of the run that this run resumes, if known."""
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     started: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
-    leasing: frozenset[WorkerIncarnation] = frozenset()  # Workers that are processing leased shards.
+    # Workers that are processing leased shards.
+    leasing: frozenset[WorkerIncarnation] = frozenset()
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
     endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(
         default_factory=dict
     )  # Incarnations to reject, each with the reason.
-    refused: frozenset[WorkerIncarnation] = frozenset()  # Incarnations whose rejection has been published.
+    # Incarnations whose rejection has been published.
+    refused: frozenset[WorkerIncarnation] = frozenset()
     inexact: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    """The workers that were accepted although their numerical settings or data differ, each with the difference."""
-    inexact_announced: frozenset[WorkerIncarnation] = frozenset()  # Those for which `job.inexact` was published.
+    """The workers that were accepted although their numerical settings or data differ, each with
+    the difference.
+    """
+    # Those for which `job.inexact` was published.
+    inexact_announced: frozenset[WorkerIncarnation] = frozenset()
     generation: int = 0  # The job's latest generation, which may belong to an earlier run.
     world: WorldChanged | None = None  # The latest membership of this run.
     oldest_running_generation: int = 0
-    """The oldest membership generation that workers may still use, since graceful changes wait for the step to end."""
+    """The oldest membership generation that workers may still use, since graceful changes wait for
+    the step to end.
+    """
     world_seq: int = 0  # Stream sequence of the latest `world.changed`, for compare-and-set.
-    has_ring: bool = False  # Whether some current members have formed a ring, and thus hold the training state.
-    breaks: tuple[RingBroken, ...] = ()  # Broken-link reports of the current generation, in log order.
+    # Whether some current members have formed a ring, and thus hold the training state.
+    has_ring: bool = False
+    # Broken-link reports of the current generation, in log order.
+    breaks: tuple[RingBroken, ...] = ()
     links: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     """Number of link breaks between each sorted pair of live workers."""
     targets: Mapping[str, int] = dataclasses.field(default_factory=dict)
@@ -435,7 +511,9 @@ class LogState:
     targets_seq: int = 0  # Stream sequence of the latest `world.targets`, for compare-and-set.
     relinks: int = 0  # Consecutive generations with the same members and no committed step.
     linkage: LinkHistory = dataclasses.field(default_factory=LinkHistory)
-    """The connections between workers that succeeded or failed during the latest attempts to rebuild the ring."""
+    """The connections between workers that succeeded or failed during the latest attempts to
+    rebuild the ring.
+    """
     partitioned: frozenset[str] = frozenset()
     """Workers that were evicted in a network partition and have not committed a step since."""
     committed: int = 0  # Number of committed steps, including restored steps.
@@ -450,16 +528,20 @@ class LogState:
     """The latest host list; empty if the job does not use one."""
     drains: frozenset[str] = frozenset()  # Nodes and workers that were asked to leave.
     pending_remediations: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
-    """The active alerts, by incident ID, whose corrective action (such as a drain) has not been applied yet."""
+    """The active alerts, by incident ID, whose corrective action (such as a drain) has not been
+    applied yet.
+    """
     replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
     """The incarnation of each worker that will leave once its replacement has joined."""
     remediated_at: float = 0.0  # Time of the latest remediation, on the broker's clock.
     scaled_for: str = ""  # The alert that caused the latest scale request; empty if a user made it.
-    scaled_per_node: int = 0  # The workers per node that the latest scale request needed when it was made.
+    # The workers per node that the latest scale request needed when it was made.
+    scaled_per_node: int = 0
     scale_seq: int = 0  # Stream sequence of the latest `job.scaled`, for compare-and-set.
     drain_seq: int = 0  # Stream sequence of the latest `job.drain`, for compare-and-set.
     stop: JobStopRequested | None = None
-    last_exit: AgentLeft | None = None  # The latest exit of an agent, unless a node has joined since.
+    # The latest exit of an agent, unless a node has joined since.
+    last_exit: AgentLeft | None = None
     clock: float = 0.0
     """The highest broker timestamp seen so far, in seconds since the epoch."""
     dampers: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
@@ -515,7 +597,11 @@ class LogState:
         A process that has not registered counts only while its node is present.
         """
         known = {w.key: w.node for w in self.workers.values()}
-        known |= {(s.worker, s.incarnation): s.node for s in self.started.values() if not self.has_left(s.node)}
+        known |= {
+            (s.worker, s.incarnation): s.node
+            for s in self.started.values()
+            if not self.has_left(s.node)
+        }
         return {process: node for process, node in known.items() if process not in self.endings}
 
     def has_left(self, name: str) -> bool:
@@ -526,7 +612,9 @@ class LogState:
     def is_leaving(self, member: Member) -> bool:
         """Return whether a worker or its node is leaving the job or being drained."""
         worker = self.workers.get(member.worker)
-        is_leaving = worker is not None and worker.incarnation == member.incarnation and worker.leaving
+        is_leaving = (
+            worker is not None and worker.incarnation == member.incarnation and worker.leaving
+        )
         node = self.nodes.get(member.node)
         return is_leaving or member.worker in self.drains or (node is not None and node.draining)
 
@@ -545,7 +633,9 @@ class LogState:
     def waiting(self) -> tuple[Worker, ...]:
         """The workers that have registered but have not been admitted to the job yet, in arrival order."""
         inside = self.member_keys
-        out = [w for w in self.workers.values() if w.key not in inside and w.key not in self.endings]
+        out = [
+            w for w in self.workers.values() if w.key not in inside and w.key not in self.endings
+        ]
         return tuple(sorted(out, key=lambda w: (w.seq, w.worker)))
 
 
@@ -555,13 +645,17 @@ class PendingProbe:
 
     incarnation: int
     at: float
-    # True after a disconnect, when the result is expected within milliseconds and decisions may wait for it.
+    # True after a disconnect, when the result is expected within milliseconds and decisions may
+    # wait for it.
     urgent: bool
 
 
 @dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
 class LocalObservations:
-    """Observations of this service instance that are not in the event log. Times are local monotonic seconds."""
+    """Observations of this service instance that are not in the event log.
+
+    Times are local monotonic seconds.
+    """
 
     streams: Mapping[str, Window] = dataclasses.field(default_factory=dict)
     """The recent heartbeat intervals of each worker and agent, keyed by worker ID or `node_key`."""
@@ -574,29 +668,45 @@ class LocalObservations:
     """Time of the broker's disconnect notification, by worker ID or `node_key`."""
     checks: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
     noticed: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    """When this service received each report of a broken connection or a frozen or unreachable worker.
+    """When this service received each report of a broken connection or a frozen or unreachable
+    worker.
 
-    The keys are (evidence source, worker ID) pairs. For broken connections, only the first report counts.
+    The keys are (evidence source, worker ID) pairs. For broken connections, only the first report
+    counts.
     """
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    """When each recent event was queued for publishing, by message ID. This prevents duplicate requests."""
+    """When each recent event was queued for publishing, by message ID.
+
+    This prevents duplicate requests.
+    """
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    """Latency in milliseconds from each node to other nodes, including a penalty for low bandwidth."""
-    reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(default_factory=dict)
+    """Latency in milliseconds from each node to other nodes, including a penalty for low
+    bandwidth.
+    """
+    reports: Mapping[str, tuple[float, tuple[str, ...] | None]] = dataclasses.field(
+        default_factory=dict
+    )
     """Each node's latest report of unreachable peers, with its time.
 
     A report of ``None`` means the node is isolated.
     """
-    stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(default_factory=dict)
+    stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(
+        default_factory=dict
+    )
     """The stalled ranks of each node, from its latest heartbeat (restart mode)."""
-    snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(default_factory=dict)
+    snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(
+        default_factory=dict
+    )
     """The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode)."""
-    snapshot_addresses: Mapping[str, str | None] = dataclasses.field(default_factory=dict)  # Where they are served.
+    # Where they are served.
+    snapshot_addresses: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
     idle_since: float | None = None  # Restart mode: since when no rank has been running.
-    outage_at: float = -1e9  # Restart mode: the latest time at which a node with running ranks was unresponsive.
+    # Restart mode: the latest time at which a node with running ranks was unresponsive.
+    outage_at: float = -1e9
     missing_since: float | None = None  # Since when the run has lacked nodes that it needs.
     last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
-    heartbeat_interval: float = INTERVAL  # Seconds between two heartbeats of an agent in this job's mode.
+    # Seconds between two heartbeats of an agent in this job's mode.
+    heartbeat_interval: float = INTERVAL
     world_at: float = -1e9
     breaks_since: float | None = None
     joins_since: float | None = None
@@ -610,7 +720,9 @@ class LocalObservations:
     join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The traceparent of each registered worker that has not joined a running ring yet."""
     since: float = 0.0
-    """Timestamp of the first event that leads to the next membership change, for tracing; 0 if there is none."""
+    """Timestamp of the first event that leads to the next membership change, for tracing; 0 if
+    there is none.
+    """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -618,13 +730,15 @@ class RunRequests:
     """The requests to open and end a job's runs, derived from the event log. See ``runs.py``."""
 
     submitted_seq: int = 0  # Stream sequence of the latest `job.submitted`, for compare-and-set.
-    remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)  # The most recent one, by run.
+    # The most recent one, by run.
+    remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)
     decided: frozenset[str] = frozenset()  # The runs that this log has opened or refused.
     has_started: bool = False  # Whether any run in this log has started its workers.
     new: JobSubmitted | None = None
     requested_at: float = 0.0  # When `new` was requested, on the broker's clock.
     end: RunEndRequested | None = None
-    standing: frozenset[type] = frozenset()  # The types of `RunRemembered.requests` that the current run has.
+    # The types of `RunRemembered.requests` that the current run has.
+    standing: frozenset[type] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -632,11 +746,15 @@ class MembershipState:
     """The membership service's complete state for one job."""
 
     job: str
-    proposer: str  # Unique name of this service instance, which is included in the IDs of its proposals.
+    # Unique name of this service instance, which is included in the IDs of its proposals.
+    proposer: str
     log_state: LogState = dataclasses.field(default_factory=LogState)
     local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
     pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
-    """Heartbeats and their times of receipt. They are applied to `local` before any other input is handled."""
+    """Heartbeats and their times of receipt.
+
+    They are applied to `local` before any other input is handled.
+    """
     runs: RunRequests = dataclasses.field(default_factory=RunRequests)
 
 
@@ -657,7 +775,9 @@ def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
     return {**mapping, key: value}
 
 
-def end_incarnation(log_state: LogState, process: WorkerIncarnation, ending: Termination) -> LogState:
+def end_incarnation(
+    log_state: LogState, process: WorkerIncarnation, ending: Termination
+) -> LogState:
     """Return a copy of the membership state in which a worker process is marked as dead, finished, left or evicted."""
     return frozen.replace(log_state, endings=put(log_state.endings, process, ending))
 
@@ -681,7 +801,9 @@ def mark_node_found(log_state: LogState, name: str) -> LogState:
     node = log_state.nodes.get(name)
     if node is None or not node.lost:
         return log_state
-    return frozen.replace(log_state, nodes=put(log_state.nodes, name, frozen.replace(node, left=False, lost=False)))
+    return frozen.replace(
+        log_state, nodes=put(log_state.nodes, name, frozen.replace(node, left=False, lost=False))
+    )
 
 
 def links_with_this_break(log_state: LogState) -> dict[tuple[str, str], int]:

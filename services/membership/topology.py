@@ -1,8 +1,8 @@
 """Orders nodes by location and latency, so that the ring crosses each host, rack and zone boundary only once.
 
-Location labels such as `--label rack=r7` take precedence. Measured round-trip times decide the order where the labels
-do not. They are rounded up to 0.5, 1, 2, 4, ... ms, because smaller differences are noise and do not justify deviating
-from the order by name.
+Location labels such as `--label rack=r7` take precedence. Measured round-trip times decide the
+order where the labels do not. They are rounded up to 0.5, 1, 2, 4, ... ms, because smaller
+differences are noise and do not justify deviating from the order by name.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from .state import LocalObservations, LogState, Node
 
 MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 
-Place = tuple[str, ...]  # A node's location from coarse to fine: its `LEVELS` labels, host and name.
+# A node's location from coarse to fine: its `LEVELS` labels, host and name.
+Place = tuple[str, ...]
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -85,14 +86,20 @@ class Topology:
 
 def round_latency(ms: float) -> float:
     """Round a latency in milliseconds up to 0.5, 1, 2, 4 and so on, so that measurement noise is ignored."""
-    return MIN_RTT_MS * 2.0 ** max(0, math.ceil(math.log2(ms / MIN_RTT_MS))) if ms > MIN_RTT_MS else MIN_RTT_MS
+    return (
+        MIN_RTT_MS * 2.0 ** max(0, math.ceil(math.log2(ms / MIN_RTT_MS)))
+        if ms > MIN_RTT_MS
+        else MIN_RTT_MS
+    )
 
 
-def _order_by_latency(count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool) -> list[int]:
+def _order_by_latency(
+    count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool
+) -> list[int]:
     """Order groups of nodes to minimize the latency between neighbors, using the nearest-neighbor heuristic.
 
-    The original order is kept if its total latency is no higher. A pair that is missing from `latencies` gets the
-    median latency. If `closed`, the last group connects to the first.
+    The original order is kept if its total latency is no higher. A pair that is missing from
+    `latencies` gets the median latency. If `closed`, the last group connects to the first.
     """
     original = list(range(count))
     if not latencies:
@@ -106,15 +113,21 @@ def _order_by_latency(count: int, latencies: Mapping[tuple[int, int], float], *,
         links = zip(order, [*order[1:], order[0]] if closed else order[1:], strict=False)
         return sum(latency(i, j) for i, j in links)
 
-    chain, left = [0], original[1:]
+    chain = [0]
+    left = original[1:]
     while left:
         here = chain[-1]
         nearest = min(left, key=lambda j: (latency(here, j), j))
         left.remove(nearest)
         chain.append(nearest)
-    if closed and count > 3:  # The closing link may be the worst of all, which one 2-opt move can fix.
-        first, last = chain[0], chain[-1]
-        cost = [latency(a, last) + latency(b, first) - latency(a, b) for a, b in itertools.pairwise(chain[1:-1])]
+    # The closing link may be the worst of all, which one 2-opt move can fix.
+    if closed and count > 3:
+        first = chain[0]
+        last = chain[-1]
+        cost = [
+            latency(a, last) + latency(b, first) - latency(a, b)
+            for a, b in itertools.pairwise(chain[1:-1])
+        ]
         if min(cost) < latency(last, first):
             cut = cost.index(min(cost)) + 2
             chain[cut:] = reversed(chain[cut:])

@@ -21,8 +21,10 @@ from reknit.events import (
 
 from .state import LocalObservations, LogState
 
-START_MARGIN = 0.001  # Seconds by which a trace starts before its first event, so that it includes the detection.
-STALE_AFTER = 10.0  # Seconds after which an event that caused no membership change no longer starts the next trace.
+# Seconds by which a trace starts before its first event, so that it includes the detection.
+START_MARGIN = 0.001
+# Seconds after which an event that caused no membership change no longer starts the next trace.
+STALE_AFTER = 10.0
 
 
 def record_trace_cause(
@@ -34,7 +36,9 @@ def record_trace_cause(
             return local
         return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
     if wall and _may_cause_change(log_state, event):
-        return frozen.replace(local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall))
+        return frozen.replace(
+            local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall)
+        )
     return local
 
 
@@ -43,8 +47,8 @@ def trace_for_change(
 ) -> tuple[str, TraceStart | None]:
     """Return the distributed trace to which a membership change belongs.
 
-    The result is a pair: the traceparent of a joining worker's existing trace, or the description of a new trace to
-    start. Both are empty if the change is not traced.
+    The result is a pair: the traceparent of a joining worker's existing trace, or the description
+    of a new trace to start. Both are empty if the change is not traced.
     """
     since = max(local.since - START_MARGIN, 0.0)
     if dead.intersection(world.removed):
@@ -57,8 +61,12 @@ def trace_for_change(
         return "", TraceStart("worker.left", since=since)
     if world.status != "running":
         return "", None
-    join_trace = next((trace for member in world.members if (trace := local.join_traces.get(member.worker))), "")
-    return join_trace, None if join_trace else TraceStart("worker.joined" if world.added else "ring.changed")
+    join_trace = next(
+        (trace for member in world.members if (trace := local.join_traces.get(member.worker))), ""
+    )
+    return join_trace, None if join_trace else TraceStart(
+        "worker.joined" if world.added else "ring.changed"
+    )
 
 
 def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
@@ -67,16 +75,28 @@ def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
     return frozen.replace(
         local,
         since=0.0,
-        join_traces={worker: trace for worker, trace in local.join_traces.items() if worker not in inside},
+        join_traces={
+            worker: trace for worker, trace in local.join_traces.items() if worker not in inside
+        },
     )
 
 
 def _may_cause_change(log_state: LogState, event: Event) -> bool:
-    """Return whether an event may lead to the next membership change. Late reports about former members do not."""
+    """Return whether an event may lead to the next membership change.
+
+    Late reports about former members do not.
+    """
     match event:
         case RingBroken():
             return event in log_state.breaks
-        case WorkerDying() | WorkerExited() | WorkerFailed() | WorkerLeaving() | WorkerStuck() | WorkerUnreachable():
+        case (
+            WorkerDying()
+            | WorkerExited()
+            | WorkerFailed()
+            | WorkerLeaving()
+            | WorkerStuck()
+            | WorkerUnreachable()
+        ):
             return (event.worker, event.incarnation) in log_state.member_keys
         case _:
             return isinstance(event, AgentLeft)

@@ -1,11 +1,12 @@
 """Decides when to raise and clear alerts for the problems that the alert rules detect.
 
-An alert is raised after its problem has lasted for `hold` seconds, and cleared after the problem has been absent for
-`release` seconds. If an alert is raised repeatedly, the delay before it is cleared grows exponentially, so that it is
-reported as one incident. When an alert escalates to another variant, the active incident is cleared and a new one is
-raised.
+An alert is raised after its problem has lasted for `hold` seconds, and cleared after the problem
+has been absent for `release` seconds. If an alert is raised repeatedly, the delay before it is
+cleared grows exponentially, so that it is reported as one incident. When an alert escalates to
+another variant, the active incident is cleared and a new one is raised.
 
-Active alerts are recorded only in the event log. `PendingAlerts` contains timers, which a restart may reset.
+Active alerts are recorded only in the event log. `PendingAlerts` contains timers, which a restart
+may reset.
 """
 
 from __future__ import annotations
@@ -34,14 +35,18 @@ _PRECEDENCE = {alert: index for index, alert in enumerate(AlertType)}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem that an alert rule currently detects. It becomes an alert if it lasts for `hold` seconds."""
+    """A problem that an alert rule currently detects.
+
+    It becomes an alert if it lasts for `hold` seconds.
+    """
 
     alert: AlertType
     subject: str  # The name of a worker, a node or the job.
     reason: str  # What the rule observed.
     suggestion: str = ""  # What the user should do in this case.
     hold: float = 0.0  # Seconds for which the condition must hold before the alert is raised.
-    release: float = 0.0  # Seconds for which the condition must be absent before the alert is cleared.
+    # Seconds for which the condition must be absent before the alert is cleared.
+    release: float = 0.0
     remedy: Remedy = ""  # An action that the membership service can carry out.
     target: str = ""  # The worker, node or number of workers to which the remedy applies.
     details: str = ""  # Further lines, such as a Python stack.
@@ -49,13 +54,17 @@ class Finding:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingAlerts:
-    """The timers that delay raising and clearing the alerts of one job. All times are monotonic seconds."""
+    """The timers that delay raising and clearing the alerts of one job.
+
+    All times are monotonic seconds.
+    """
 
     # The time at which each current finding was first observed.
     found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
     # The time at which the condition of each active alert stopped holding.
     absent_since: Mapping[Key, float] = dataclasses.field(default_factory=dict)
-    # The number of seconds for which the condition of each active alert must be absent before the alert is cleared.
+    # The number of seconds for which the condition of each active alert must be absent before the
+    # alert is cleared.
     releases: Mapping[Key, float] = dataclasses.field(default_factory=dict)
     # When each alert was raised within the flap window.
     raised_at: Mapping[Key, tuple[float, ...]] = dataclasses.field(default_factory=dict)
@@ -69,15 +78,21 @@ def alert_id(job: str, alert: Alert) -> str:
 
 
 def reconcile(
-    pending: PendingAlerts, status: Status, findings: Collection[Finding], evaluated: Collection[AlertType], now: float
+    pending: PendingAlerts,
+    status: Status,
+    findings: Collection[Finding],
+    evaluated: Collection[AlertType],
+    now: float,
 ) -> tuple[PendingAlerts, tuple[Publication, ...]]:
     """Compare the currently detected problems with the active alerts, and decide which alerts to raise or clear.
 
-    Returns the updated timers and the alert events to publish. Only alert types in `evaluated` can be cleared, because
-    the rules of the other types did not have enough data.
+    Returns the updated timers and the alert events to publish. Only alert types in `evaluated` can
+    be cleared, because the rules of the other types did not have enough data.
     """
     found = {(finding.alert, finding.subject): finding for finding in findings}
-    found_since = {pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated}
+    found_since = {
+        pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated
+    }
     found_since |= {pair: pending.found_since.get(pair, now) for pair in found}
     due: dict[Key, Finding] = {}
     for finding in sorted(found.values(), key=lambda finding: _PRECEDENCE[finding.alert]):
@@ -90,7 +105,8 @@ def reconcile(
     events = []
     for key, alert in status.alerts.items():
         active = _TYPES.get((alert.alert, alert.variant))
-        if active is None:  # Another version of reknit raised it, and no rule of this version would ever clear it.
+        # Another version of reknit raised it, and no rule of this version would ever clear it.
+        if active is None:
             events.append(_cleared(alert, "resolved"))
             continue
         if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
@@ -103,8 +119,13 @@ def reconcile(
             absent_since[key] = pending.absent_since.get(key, now)
             release = max(releases[key], clear_delay(raised_at.get(key, ())))
             observed_at = pending.found_since.get((active, alert.subject), absent_since[key])
-            # A remedy is applied once per incident, so the problem of a new process must be a new incident.
-            is_replaced = alert.remedy == "replace" and status.mode == "restart" and status.changed >= observed_at
+            # A remedy is applied once per incident, so the problem of a new process must be a new
+            # incident.
+            is_replaced = (
+                alert.remedy == "replace"
+                and status.mode == "restart"
+                and status.changed >= observed_at
+            )
             if status.finished is not None or is_replaced or now - absent_since[key] >= release:
                 events.append(_cleared(alert, "resolved"))
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
@@ -113,7 +134,10 @@ def reconcile(
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
     for publication in new:
         if isinstance(event := publication.event, Alert) and event.state == "raised":
-            raised_at[event.alert, event.subject] = (*raised_at.get((event.alert, event.subject), ()), now)
+            raised_at[event.alert, event.subject] = (
+                *raised_at.get((event.alert, event.subject), ()),
+                now,
+            )
     return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
 
 
@@ -126,8 +150,12 @@ def clear_delay(raised_at: tuple[float, ...]) -> float:
     return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING) if extra > 0 else 0.0
 
 
-def _within_flap_window(raised_at: Mapping[Key, tuple[float, ...]], now: float) -> dict[Key, tuple[float, ...]]:
-    recent = {key: tuple(t for t in times if now - t < FLAP_WINDOW) for key, times in raised_at.items()}
+def _within_flap_window(
+    raised_at: Mapping[Key, tuple[float, ...]], now: float
+) -> dict[Key, tuple[float, ...]]:
+    recent = {
+        key: tuple(t for t in times if now - t < FLAP_WINDOW) for key, times in raised_at.items()
+    }
     return {key: times for key, times in recent.items() if times}
 
 
@@ -149,4 +177,6 @@ def _raised(finding: Finding, number: int) -> Alert:
 
 
 def _cleared(alert: Alert, cause: str) -> Alert:
-    return structs.replace(alert, state="cleared", reason=f"{cause}: {alert.reason}", suggestion="", details="")
+    return structs.replace(
+        alert, state="cleared", reason=f"{cause}: {alert.reason}", suggestion="", details=""
+    )

@@ -71,7 +71,9 @@ async def _run() -> None:
                 yield from notification.active_notifications(status, time.monotonic() + bus.ahead)
 
         poller = ProcessStatsPoller()
-        collector = MetricsCollector(lambda: runner.states, time.monotonic, poller, notifier.senders)
+        collector = MetricsCollector(
+            lambda: runner.states, time.monotonic, poller, notifier.senders
+        )
         async with (
             notifier.sending(active_alerts),
             provision.tasks,
@@ -84,7 +86,9 @@ async def _run() -> None:
     service = Service(
         name="monitor",
         about="raises alerts and serves the dashboard, metrics and job status",
-        initial=lambda job: View(Status(job), has_provider=bool(provision), instance_id=instance_id),
+        initial=lambda job: View(
+            Status(job), has_provider=bool(provision), instance_id=instance_id
+        ),
         decide=decide,
         with_history=with_history,
         tick=0.25,
@@ -107,10 +111,14 @@ def _status_handler(runner: Runner[View]) -> Any:
     async def handle(request: bytes) -> bytes:
         job = request.decode()
         if not runner.ready:
-            raise UsageError("the monitor is still replaying the event log", hint="try again in a moment")
+            raise UsageError(
+                "the monitor is still replaying the event log", hint="try again in a moment"
+            )
         status = statuses(runner).get(job)
         if status is None:
-            return json.dumps({"job": job, "state": "unknown", "known": sorted(runner.states)}).encode()
+            return json.dumps(
+                {"job": job, "state": "unknown", "known": sorted(runner.states)}
+            ).encode()
         return json.dumps(report(status, time.monotonic())).encode()
 
     return handle
@@ -119,15 +127,24 @@ def _status_handler(runner: Runner[View]) -> Any:
 def _record_trace(job: str, trace: RecoveryTrace) -> None:
     """Record a root span for an incident, and a child span for each of its phases."""
     incident = trace.incident
-    attributes: dict[str, telemetry.Value] = {"job": job, "kind": incident.kind, "cause": incident.cause}
+    attributes: dict[str, telemetry.Value] = {
+        "job": job,
+        "kind": incident.kind,
+        "cause": incident.cause,
+    }
     optional = {"node": incident.node or None, "repeated_steps": incident.repeated_steps}
     attributes |= {name: value for name, value in optional.items() if value is not None}
     error = incident.cause if incident.kind in FAILURES else ""
-    start, end = _nanoseconds(trace.spans[0].start), _nanoseconds(trace.spans[-1].end)
-    root = telemetry.Root("recovery", at=start, error=error, attributes=attributes, named=trace.name)
+    start = _nanoseconds(trace.spans[0].start)
+    end = _nanoseconds(trace.spans[-1].end)
+    root = telemetry.Root(
+        "recovery", at=start, error=error, attributes=attributes, named=trace.name
+    )
     root.end(end)
     for span in trace.spans:
-        telemetry.add(root.trace, f"recovery.{span.phase}", _nanoseconds(span.start), _nanoseconds(span.end))
+        telemetry.add(
+            root.trace, f"recovery.{span.phase}", _nanoseconds(span.start), _nanoseconds(span.end)
+        )
 
 
 def _nanoseconds(seconds: float) -> int:
@@ -155,4 +172,8 @@ def _dashboard(
         if token_file is not None:
             runner.about.update(token_file=str(token_file))
 
-    return serving(application(jobs, collector, lambda: runner.ready and bus.connected, policy), settings, on_listening)
+    return serving(
+        application(jobs, collector, lambda: runner.ready and bus.connected, policy),
+        settings,
+        on_listening,
+    )

@@ -22,18 +22,27 @@ from .state import View
 from .throughput import ThroughputModel
 
 SETTLE_SECONDS = 20.0  # Seconds after a membership change during which step times are not measured.
-SCALE_UP_DELAY = 30.0  # Seconds for which more workers must be better before scaling up is recommended.
-SCALE_DOWN_DELAY = 300.0  # Seconds for which fewer workers must be better before scaling down is recommended.
-NODE_REQUEST_RETRY = 300.0  # Seconds after which a request for nodes is repeated if it has not been met.
+# Seconds for which more workers must be better before scaling up is recommended.
+SCALE_UP_DELAY = 30.0
+# Seconds for which fewer workers must be better before scaling down is recommended.
+SCALE_DOWN_DELAY = 300.0
+# Seconds after which a request for nodes is repeated if it has not been met.
+NODE_REQUEST_RETRY = 300.0
 NODE_RELEASE_DELAY = 60.0  # Seconds after a request for nodes during which no node is released.
-NO_STATE_DELAY = 60.0  # Seconds for which ranks may run collectives without `reknit.State` before an alert.
-MEMORY_HEADROOM = 1.25  # Memory needed for a new worker, as a multiple of the largest worker's memory.
+# Seconds for which ranks may run collectives without `reknit.State` before an alert.
+NO_STATE_DELAY = 60.0
+# Memory needed for a new worker, as a multiple of the largest worker's memory.
+MEMORY_HEADROOM = 1.25
 
 
 def is_steady(view: View, now: float) -> bool:
     """Return whether no worker has joined or left recently, so that measured step times are comparable."""
     status = view.status
-    if status.world is None or status.world.status != "running" or now - status.changed < SETTLE_SECONDS:
+    if (
+        status.world is None
+        or status.world.status != "running"
+        or now - status.changed < SETTLE_SECONDS
+    ):
         return False
     members = status.members
     if status.mode == "restart":
@@ -41,7 +50,10 @@ def is_steady(view: View, now: float) -> bool:
     if any(w.state == "leaving" or not w.current for w in members):
         return False
     inside = {w.worker for w in members}
-    return all(name in inside or w.state in GONE or w.state == "refused" for name, w in status.workers.items())
+    return all(
+        name in inside or w.state in GONE or w.state == "refused"
+        for name, w in status.workers.items()
+    )
 
 
 def _workload(view: View) -> Workload | None:
@@ -57,7 +69,9 @@ def measure(view: View, now: float) -> ScalingState:
     workload = _workload(view)
     if workload is None or status.reported.step is None or status.reported.step_seconds is None:
         return view.scalings
-    throughput = view.scalings.throughput.observed(len(status.members), status.reported.step, workload.step_work, now)
+    throughput = view.scalings.throughput.observed(
+        len(status.members), status.reported.step, workload.step_work, now
+    )
     return dataclasses.replace(view.scalings, throughput=throughput)
 
 
@@ -73,7 +87,13 @@ def _usable_sizes(view: View, now: float) -> list[int]:
 def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
     status = view.status
     if status.mode == "ring":
-        return choose(goal, view.scalings.speed, bounds, max(status.steps - status.committed, 0), now + view.ahead)
+        return choose(
+            goal,
+            view.scalings.speed,
+            bounds,
+            max(status.steps - status.committed, 0),
+            now + view.ahead,
+        )
     workload = _workload(view)
     assert workload is not None
     throughput = view.scalings.throughput
@@ -83,8 +103,12 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
     if not allowed or bounds.now not in step_times:
         return None
     # The slowest rank waits only for communication.
-    waits = (heartbeat.waits for heartbeat in view.recent_heartbeats(now) if heartbeat.waits is not None)
-    waiting = min((statistics.fmean(window.waiting for window in one.windows) for one in waits), default=0.0)
+    waits = (
+        heartbeat.waits for heartbeat in view.recent_heartbeats(now) if heartbeat.waits is not None
+    )
+    waiting = min(
+        (statistics.fmean(window.waiting for window in one.windows) for one in waits), default=0.0
+    )
     model = ThroughputModel(step_times, usable, waiting)
     bounds = dataclasses.replace(bounds, least=allowed[0], most=allowed[-1])
     return choose(goal, model, bounds, throughput.remaining_steps() or 0, now + view.ahead)
@@ -92,16 +116,28 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
     """Recommend a different number of workers if that would better meet the job's `--autoscale` goal."""
-    goal, status = goal_of(view), view.status
+    goal = goal_of(view)
+    status = view.status
     if goal is None:
         return ()
     if view.lacks_state:
-        if not status.reported.collective_rate:  # A setup may take any time, but does not keep running collectives.
+        # A setup may take any time, but does not keep running collectives.
+        if not status.reported.collective_rate:
             return ()
-        reason = "--autoscale has no effect, because the script has not started a loop of reknit.State"
-        hint = "if the script has finished its setup, add reknit.State, so that a resize loses no steps"
-        return (Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),)
-    if not is_steady(view, now) or now + view.ahead - view.scalings.manually_scaled_at < MANUAL_OVERRIDE_SECONDS:
+        reason = (
+            "--autoscale has no effect, because the script has not started a loop of reknit.State"
+        )
+        hint = (
+            "if the script has finished its setup, add reknit.State, so that a resize loses no "
+            "steps"
+        )
+        return (
+            Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),
+        )
+    if (
+        not is_steady(view, now)
+        or now + view.ahead - view.scalings.manually_scaled_at < MANUAL_OVERRIDE_SECONDS
+    ):
         return None
     bounds = bounds_of(view, goal)
     choice = _choose(view, goal, bounds, now)
@@ -109,7 +145,11 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         return ()
     nodes = nodes_for(choice.workers, bounds, view)
     up = choice.workers > bounds.now
-    suggestion = f"scaling the job to {choice.workers} automatically" if goal.act else f"reknit scale {choice.workers}"
+    suggestion = (
+        f"scaling the job to {choice.workers} automatically"
+        if goal.act
+        else f"reknit scale {choice.workers}"
+    )
     more = nodes - len(node_capacities(view))
     if more > 0 and not goal.act:
         suggestion += f", with {format_count(more, 'more node')}"
@@ -133,7 +173,8 @@ def goal_of(view: View) -> Goal | None:
 
 def bounds_of(view: View, goal: Goal) -> Bounds:
     """Return the possible range of worker counts, including the capacity of nodes that the provider can add."""
-    spec, capacities = view.status.spec, node_capacities(view)
+    spec = view.status.spec
+    capacities = node_capacities(view)
     least = max(goal.least, spec.min_nodes if spec else 1)
     per_node = max(capacities.values(), default=1)
     most = sum(capacities.values())
@@ -148,10 +189,13 @@ def bounds_of(view: View, goal: Goal) -> Bounds:
 def node_capacities(view: View) -> dict[str, int]:
     """Return how many workers each node can run, limited by its CPUs or accelerators and by its free memory."""
     spec = view.status.spec
-    if spec is not None and spec.mode == "restart":  # A script may depend on its number of ranks per node.
+    # A script may depend on its number of ranks per node.
+    if spec is not None and spec.mode == "restart":
         return {name: spec.nproc_per_node for name, node in view.status.nodes.items() if node.up}
     found = {}
-    largest = max((w.heartbeat.rss for w in view.status.members if w.heartbeat is not None), default=0)
+    largest = max(
+        (w.heartbeat.rss for w in view.status.members if w.heartbeat is not None), default=0
+    )
     for name, node in view.status.nodes.items():
         if not node.up:
             continue
@@ -166,13 +210,16 @@ def node_capacities(view: View) -> dict[str, int]:
 def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
     """Return the number of nodes that `workers` workers need.
 
-    Existing nodes are filled in the order in which they joined. New nodes are assumed to match the largest node.
+    Existing nodes are filled in the order in which they joined. New nodes are assumed to match the
+    largest node.
     """
     capacities = node_capacities(view)
-    left, nodes = workers, 0
+    left = workers
+    nodes = 0
     for name in sorted(capacities, key=lambda name: (view.status.nodes[name].arrival, name)):
         if left > 0:
-            left, nodes = left - capacities[name], nodes + 1
+            left = left - capacities[name]
+            nodes = nodes + 1
     nodes += -(-max(left, 0) // max(bounds.per_node, 1))
     return max(nodes, view.status.spec.min_nodes if view.status.spec else 1)
 
@@ -182,11 +229,17 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
 
     The event is published with compare-and-set, so only one of several monitors calls the provider.
     """
-    goal, scaling, spec = goal_of(view), view.scalings, view.status.spec
+    goal = goal_of(view)
+    scaling = view.scalings
+    spec = view.status.spec
     if goal is None or not goal.act or not view.has_provider or not scaling.wanted or spec is None:
         return ()
     world = view.status.world
-    if view.status.finished is not None or view.status.stopping or (world is not None and world.status == "finished"):
+    if (
+        view.status.finished is not None
+        or view.status.stopping
+        or (world is not None and world.status == "finished")
+    ):
         return ()  # The nodes are shutting down, and a node that started now would begin a new run.
     node_count = len(node_capacities(view))
     before = scaling.asked.nodes if scaling.asked is not None else node_count
@@ -201,11 +254,18 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     if (nodes == before and not overdue) or (nodes < node_count and too_early):
         return ()
     current = f"the job has {node_count}"
-    reason = f"{format_count(nodes, 'node')} needed for {format_count(workers or scaling.wanted, 'worker')}; {current}"
-    event = NodesRequested(run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id)
+    reason = (
+        f"{format_count(nodes, 'node')} needed for "
+        f"{format_count(workers or scaling.wanted, 'worker')}; {current}"
+    )
+    event = NodesRequested(
+        run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id
+    )
     return (
         Publication(
-            event, f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}", expect_last=scaling.asked_seq
+            event,
+            f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}",
+            expect_last=scaling.asked_seq,
         ),
     )
 
@@ -225,11 +285,17 @@ def _workers_to_provide(view: View, now: float) -> int | None:
 def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
     """Return the request to start or stop nodes if `event` is a `NodesRequested` that this monitor published."""
     spec = view.status.spec
-    if not isinstance(event, NodesRequested) or event.decided_by != view.instance_id or spec is None:
+    if (
+        not isinstance(event, NodesRequested)
+        or event.decided_by != view.instance_id
+        or spec is None
+    ):
         return ()
     threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
     number = int(threads) if threads.isdecimal() else 0
-    return (ProviderRequest(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),)
+    return (
+        ProviderRequest(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),
+    )
 
 
 RULES = (

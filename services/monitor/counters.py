@@ -38,11 +38,14 @@ class Histogram:
     def merge(self, counts: Mapping[int, int], seconds: float) -> Histogram:
         """Return the histogram with more observations, given as counts by bucket index and their total seconds."""
         more = {min(max(number, 0), LAST_BUCKET): count for number, count in counts.items()}
-        return Histogram(tuple(n + more.get(k, 0) for k, n in enumerate(self.counts)), self.seconds + seconds)
+        return Histogram(
+            tuple(n + more.get(k, 0) for k, n in enumerate(self.counts)), self.seconds + seconds
+        )
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return the buckets in Prometheus format, as pairs of an upper bound in seconds and a cumulative count."""
-        total, found = 0, []
+        total = 0
+        found = []
         for number, count in enumerate(self.counts[:-1]):
             total += count
             found.append((repr(bound(number)), float(total)))
@@ -60,10 +63,12 @@ class Totals:
     samples: int = 0
     recomputed: int = 0  # Slots (micro-batches) that were recomputed after failures.
     step_times: Histogram = dataclasses.field(default_factory=Histogram)
-    # Time from detecting a membership change to the next committed step, keyed by whether the change was planned.
+    # Time from detecting a membership change to the next committed step, keyed by whether the
+    # change was planned.
     recoveries: Mapping[bool, Histogram] = dataclasses.field(default_factory=dict)
     worlds: Mapping[bool, int] = dataclasses.field(default_factory=dict)
-    exits: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Unexpected worker exits, by cause.
+    # Unexpected worker exits, by cause.
+    exits: Mapping[str, int] = dataclasses.field(default_factory=dict)
     # Number of times that each (alert, severity) was raised.
     alerts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     # Time from the request of each checkpoint to its commit.
@@ -82,16 +87,23 @@ class Totals:
             case StepsCommitted() if after.committed > before.committed and event.run == after.run:
                 return self._committed(event, before, after)
             case RingRecovered():
-                planned = next((w.planned for w in reversed(after.worlds) if w.generation == event.generation), False)
+                planned = next(
+                    (w.planned for w in reversed(after.worlds) if w.generation == event.generation),
+                    False,
+                )
                 known = self.recoveries.get(planned, Histogram())
-                return change(self, recoveries={**self.recoveries, planned: known.observe(event.seconds)})
+                return change(
+                    self, recoveries={**self.recoveries, planned: known.observe(event.seconds)}
+                )
             case WorldChanged() if after.world is not before.world and (
                 event.mode == "ring" or _is_restart(event, before)
             ):
                 return change(self, worlds=_increment(self.worlds, event.planned))
             case WorkerExited() if not event.expected and _is_first_exit(event, before):
                 return change(self, exits=_increment(self.exits, _cause(event)))
-            case Alert(state="raised") if event.number > before.numbers.get((event.alert, event.subject), 0):
+            case Alert(state="raised") if event.number > before.numbers.get(
+                (event.alert, event.subject), 0
+            ):
                 return change(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
             case CheckpointCommitted():
                 saved = self.saved.observe(event.seconds)
@@ -106,19 +118,30 @@ class Totals:
         samples = 0
         if schedule is not None:
             spans = (schedule.span(step) for step in range(first, event.last + 1))
-            samples = sum(end - begin for begin, end in spans) * (schedule.micro_batch if schedule.batches else 1)
-        all_new = first == event.first  # False if another worker has already reported some of these steps.
+            samples = sum(end - begin for begin, end in spans) * (
+                schedule.micro_batch if schedule.batches else 1
+            )
+        # False if another worker has already reported some of these steps.
+        all_new = first == event.first
         return dataclasses.replace(
             self,
             steps=self.steps + event.last + 1 - first,
             samples=self.samples + samples,
             recomputed=self.recomputed + event.computed_again,
-            step_times=self.step_times.merge(event.times, event.seconds) if all_new else self.step_times,
+            step_times=self.step_times.merge(event.times, event.seconds)
+            if all_new
+            else self.step_times,
         )
 
 
 def _cause(event: WorkerExited) -> str:
-    return "out_of_memory" if event.out_of_memory else "signal" if event.code < 0 or event.signal else "error"
+    return (
+        "out_of_memory"
+        if event.out_of_memory
+        else "signal"
+        if event.code < 0 or event.signal
+        else "error"
+    )
 
 
 def _is_first_exit(event: WorkerExited, before: Status) -> bool:
@@ -129,7 +152,9 @@ def _is_first_exit(event: WorkerExited, before: Status) -> bool:
 
 def _is_restart(world: WorldChanged, before: Status) -> bool:
     """Return whether a membership change in restart mode restarts the ranks, as opposed to first starting them."""
-    return world.status == "running" and any(earlier.status == "running" for earlier in before.worlds)
+    return world.status == "running" and any(
+        earlier.status == "running" for earlier in before.worlds
+    )
 
 
 def _increment(counts: Mapping[K, int], key: K) -> dict[K, int]:

@@ -17,22 +17,27 @@ from .rules import RULES
 from .rules.stragglers import slowness
 from .state import View, flush_heartbeats, with_event, with_heartbeat
 
-CLOCK_TOLERANCE = 0.05  # Seconds by which the estimated offset of the broker's clock must be wrong to be corrected.
+# Seconds by which the estimated offset of the broker's clock must be wrong to be corrected.
+CLOCK_TOLERANCE = 0.05
 ALL_RULES = (*RULES, *autoscaler.RULES)
 EVALUATION_INTERVAL = 0.5
 QUIET_TICK = 1.2  # Maximum seconds between two rule evaluations in restart mode.
-# With at least this many workers, bursts of events are evaluated together. A large job starts with thousands.
+# With at least this many workers, bursts of events are evaluated together. A large job starts with
+# thousands.
 LARGE_JOB_WORKERS = 64
-BATCH_SECONDS = 0.1  # Maximum number of seconds by which the evaluation of such an event is delayed.
+# Maximum number of seconds by which the evaluation of such an event is delayed.
+BATCH_SECONDS = 0.1
 FINISHED_INTERVAL = 10.0  # Seconds between periodic rule evaluations after the run has finished.
 
 
 def decide(view: View, item: ReducerInput) -> Decision[View]:
     """Update the monitor's state for a job with one event, heartbeat or timer tick, and raise or clear alerts.
 
-    The alert rules are evaluated after each event and twice per second, or once per second in restart mode.
+    The alert rules are evaluated after each event and twice per second, or once per second in
+    restart mode.
     """
-    event, now = item.event, item.now
+    event = item.event
+    now = item.now
     if item.live and view.listening is None:
         view = dataclasses.replace(view, listening=now)
     if isinstance(event, Heartbeat):
@@ -58,7 +63,9 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     ):
         return Decision(dataclasses.replace(view, due=True), do=do, wake=BATCH_SECONDS)
     view, out = _evaluate_rules(view, now)
-    reason = "; ".join(f"{o.event.alert} {o.event.state}" for o in out if isinstance(o.event, Alert))
+    reason = "; ".join(
+        f"{o.event.alert} {o.event.state}" for o in out if isinstance(o.event, Alert)
+    )
     return Decision(view, out, reason, do, _silence_ends(view, item.at))
 
 
@@ -72,7 +79,9 @@ def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
     ended = count_ended(view.timeline)
     if ended <= view.traced:
         return view, ()
-    traces = () if view.status.mode == "ring" else traces_of(view.timeline, range(view.traced, ended))
+    traces = (
+        () if view.status.mode == "ring" else traces_of(view.timeline, range(view.traced, ended))
+    )
     return dataclasses.replace(view, traced=ended), traces
 
 
@@ -93,15 +102,20 @@ def _silence_ends(view: View, at: float) -> float | None:
     return max(min(silenced_until(view.status, *key) for key in view.muted) - at, FINISHED_INTERVAL)
 
 
-def _notifications(before: View, view: View, item: ReducerInput) -> tuple[View, tuple[Notification, ...]]:
+def _notifications(
+    before: View, view: View, item: ReducerInput
+) -> tuple[View, tuple[Notification, ...]]:
     """Return the monitor's new state and the alert notifications to send.
 
-    A notification is due when an alert is raised or cleared, and when the silence of an active alert expires.
+    A notification is due when an alert is raised or cleared, and when the silence of an active
+    alert expires.
     """
     muted, notifications = notification.expire_silences(view.muted, view.status, item.at)
     if isinstance(alert := item.event, Alert):
         since = before.status.raised_at.get((alert.alert, alert.subject), item.wall)
-        latest = Notification(alert, item.id, item.job, since if alert.state == "cleared" else item.wall, item.wall)
+        latest = Notification(
+            alert, item.id, item.job, since if alert.state == "cleared" else item.wall, item.wall
+        )
         muted, latest = notification.apply_silences(muted, view.status, latest, item.at)
         notifications = (*notifications, latest)
     return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notifications
@@ -119,8 +133,12 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
         if found is not None:
             findings += found
             evaluated |= set(rule.alerts)
-    pending_alerts, publications = reconcile(view.pending_alerts, view.status, findings, evaluated, now)
-    return dataclasses.replace(view, pending_alerts=pending_alerts, last_evaluation=now, due=False), (
+    pending_alerts, publications = reconcile(
+        view.pending_alerts, view.status, findings, evaluated, now
+    )
+    return dataclasses.replace(
+        view, pending_alerts=pending_alerts, last_evaluation=now, due=False
+    ), (
         *publications,
         *autoscaler.nodes_due(view, now),
     )

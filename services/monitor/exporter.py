@@ -16,7 +16,16 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 
-from .metrics import MetricSet, Process, add_brokers, add_job, add_nodes, add_processes, processes_of, services_in
+from .metrics import (
+    MetricSet,
+    Process,
+    add_brokers,
+    add_job,
+    add_nodes,
+    add_processes,
+    processes_of,
+    services_in,
+)
 from .notifications.delivery import Sender
 from .state import View
 
@@ -69,7 +78,8 @@ class MetricsCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the Prometheus metric families of all jobs, processes and brokers."""
-        samples, now = MetricSet(), self._clock()
+        samples = MetricSet()
+        now = self._clock()
         help_text = "Always 1. The version label holds the monitor's version."
         samples.gauge("build_info", 1, help_text, version=importlib.metadata.version("reknit"))
         for job, view in self._views().items():
@@ -81,7 +91,11 @@ class MetricsCollector(Collector):
         for sender in self._senders:
             for outcome, count in (("sent", sender.sent), ("dropped", sender.dropped)):
                 samples.counter(
-                    "notifications", count, "Alert notifications, by outcome.", to=sender.to, outcome=outcome
+                    "notifications",
+                    count,
+                    "Alert notifications, by outcome.",
+                    to=sender.to,
+                    outcome=outcome,
                 )
         yield from samples
 

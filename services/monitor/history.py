@@ -37,14 +37,17 @@ from reknit.job.status.status import Status
 from .time_series import Point, Series, add, filter_increasing_steps, points_between
 
 # --------------------------------------------------------------------------------------------------- Membership changes
-# These details come from the event log alone, so they are available for every job, wherever its nodes ran. Details that
-# only the processes have, such as which slot was recomputed, are in the traces.
+# These details come from the event log alone, so they are available for every job, wherever its
+# nodes ran. Details that only the processes have, such as which slot was recomputed, are in the
+# traces.
 
 
 MAX_CHANGES = 500
-MAX_OBSERVATIONS = 40  # Maximum number of recent observations that are kept for the next membership change.
+# Maximum number of recent observations that are kept for the next membership change.
+MAX_OBSERVATIONS = 40
 MAX_LINKS = 12  # Only this many workers, the slowest to connect, have their spans recorded.
-OBSERVATION_WINDOW = 30.0  # Seconds for which an observation can be attributed to a membership change.
+# Seconds for which an observation can be attributed to a membership change.
+OBSERVATION_WINDOW = 30.0
 
 Kind = Literal["waiting", "started", "lost", "joined", "left", "rebuilt", "paused", "finished"]
 
@@ -53,7 +56,8 @@ Kind = Literal["waiting", "started", "lost", "joined", "left", "rebuilt", "pause
 class Span:
     """One timed stage of a membership change, such as detecting a failure, shown as a bar on the dashboard."""
 
-    stage: str  # The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
+    # The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
+    stage: str
     source: str  # The worker, node or service that reported the span.
     begin: float  # Unix time.
     end: float
@@ -85,7 +89,8 @@ class Changes:
 
     known: tuple[Change, ...] = ()
     discarded: int = 0  # Number of older changes that were discarded.
-    observations: tuple[tuple[str, Span], ...] = ()  # Recent observations, with the worker or node that they concern.
+    # Recent observations, with the worker or node that they concern.
+    observations: tuple[tuple[str, Span], ...] = ()
     # The startup spans of each joining worker.
     joining: Mapping[str, tuple[Span, ...]] = dataclasses.field(default_factory=dict)
 
@@ -96,8 +101,12 @@ class Changes:
                 return self._changed(event, time, trace, step)
             case ShardsPlanned() if event.version == 1:
                 computing = sum(r.end > r.first for r in event.ranges)
-                message = f"{format_count(event.slots, 'slot')} for {format_count(computing, 'worker')}"
-                return self._add_spans(event.generation, Span("assigned", source or "shards", time, time, message))
+                message = (
+                    f"{format_count(event.slots, 'slot')} for {format_count(computing, 'worker')}"
+                )
+                return self._add_spans(
+                    event.generation, Span("assigned", source or "shards", time, time, message)
+                )
             case RingLinked():
                 return self._linked(event, time)
             case RingRecovered():
@@ -118,15 +127,25 @@ class Changes:
             for name, span in self.observations
             if time - span.begin <= OBSERVATION_WINDOW and name in about
         ]
-        seen, reported = [span for _, span in observations], {name for name, _ in observations}
+        seen = [span for _, span in observations]
+        reported = {name for name, _ in observations}
         seen += [
-            Span("evidence", e.observer or e.source, time, time, f"{e.about}: {e.detail or e.source}", failed=True)
+            Span(
+                "evidence",
+                e.observer or e.source,
+                time,
+                time,
+                f"{e.about}: {e.detail or e.source}",
+                failed=True,
+            )
             for e in event.evidence[:MAX_LINKS]
             if e.about not in reported
         ]
         startup = [span for name in event.added[:3] for span in self.joining.get(name, ())]
         message = event.reason + (f"; {event.awaiting}" if event.awaiting else "")
-        decided = Span("decided", event.decided_by.partition("-")[0] or "membership", time, time, message)
+        decided = Span(
+            "decided", event.decided_by.partition("-")[0] or "membership", time, time, message
+        )
         change = Change(
             generation=event.generation,
             time=time,
@@ -160,28 +179,51 @@ class Changes:
                     spans=_keep_slowest_spans((*change.spans, *spans)),
                     recovered=change.recovered if recovered is None else recovered,
                 )
-                return dataclasses.replace(self, known=(*self.known[:place], change, *self.known[place + 1 :]))
+                return dataclasses.replace(
+                    self, known=(*self.known[:place], change, *self.known[place + 1 :])
+                )
         return self
 
     def _linked(self, event: RingLinked, time: float) -> Changes:
         handshake_start = time - event.handshake_seconds
-        link = Span("connected", event.worker, handshake_start - event.link_seconds, handshake_start)
+        link = Span(
+            "connected", event.worker, handshake_start - event.link_seconds, handshake_start
+        )
         return self._add_spans(
-            event.generation, link, Span("handshake", event.worker, handshake_start, time, event.decision)
+            event.generation,
+            link,
+            Span("handshake", event.worker, handshake_start, time, event.decision),
         )
 
     def _recovered(self, event: RingRecovered, time: float) -> Changes:
-        recomputed = f", {format_count(event.computed_again, 'slot')} recomputed" if event.computed_again else ""
-        span = Span("first commit", event.worker, time - event.seconds, time, f"step {event.step}{recomputed}")
+        recomputed = (
+            f", {format_count(event.computed_again, 'slot')} recomputed"
+            if event.computed_again
+            else ""
+        )
+        span = Span(
+            "first commit",
+            event.worker,
+            time - event.seconds,
+            time,
+            f"step {event.step}{recomputed}",
+        )
         return self._add_spans(event.generation, span, recovered=event.seconds)
 
     # ------------------------------------------------------------------------ Events before a membership change
 
     def _add_observation(self, about: str, span: Span) -> Changes:
         latest = self.known[-1] if self.known else None
-        if latest is not None and about in latest.removed and span.begin - latest.time <= OBSERVATION_WINDOW:
-            return self._add_spans(latest.generation, span)  # The report arrived after the worker had been removed.
-        return dataclasses.replace(self, observations=(*self.observations, (about, span))[-MAX_OBSERVATIONS:])
+        if (
+            latest is not None
+            and about in latest.removed
+            and span.begin - latest.time <= OBSERVATION_WINDOW
+        ):
+            # The report arrived after the worker had been removed.
+            return self._add_spans(latest.generation, span)
+        return dataclasses.replace(
+            self, observations=(*self.observations, (about, span))[-MAX_OBSERVATIONS:]
+        )
 
     def _track_joining(self, event: Event, time: float) -> Changes:
         match event:
@@ -192,12 +234,21 @@ class Changes:
                 startup = self.joining.get(event.worker, ())
                 startup = (
                     *startup,
-                    Span("initialized", event.worker, startup[-1].end if startup else time, time, "imports, model"),
+                    Span(
+                        "initialized",
+                        event.worker,
+                        startup[-1].end if startup else time,
+                        time,
+                        "imports, model",
+                    ),
                 )
             case WorkerCaughtUp():
                 startup = self.joining.get(event.worker, ())
                 message = f"received the state and caught up to step {event.step}"
-                startup = (*startup, Span("synced", event.worker, time - event.seconds, time, message))
+                startup = (
+                    *startup,
+                    Span("synced", event.worker, time - event.seconds, time, message),
+                )
             case _:
                 return self
         return dataclasses.replace(self, joining={**self.joining, event.worker: startup[-3:]})
@@ -224,20 +275,30 @@ def _observation(event: Event, time: float) -> tuple[str, Span] | None:  # noqa:
     """
     match event:
         case WorkerDying() if not event.expected:
-            return event.worker, Span("detected", event.node, time, time, f"{event.worker} is terminating", failed=True)
+            return event.worker, Span(
+                "detected", event.node, time, time, f"{event.worker} is terminating", failed=True
+            )
         case WorkerExited() if not event.expected:
             how = event.signal or f"exit code {event.code}"
-            return event.worker, Span("detected", event.node, time, time, f"{event.worker} exited: {how}", failed=True)
+            return event.worker, Span(
+                "detected", event.node, time, time, f"{event.worker} exited: {how}", failed=True
+            )
         case WorkerFailed() if not event.unattributed:
             message = f"{event.worker} failed: {event.error}"
             return event.worker, Span("detected", event.worker, time, time, message, failed=True)
         case WorkerLeaving():
-            return event.worker, Span("requested", event.worker, time, time, event.reason or "requested to leave")
+            return event.worker, Span(
+                "requested", event.worker, time, time, event.reason or "requested to leave"
+            )
         case RingBroken():
-            message = f"lost its connection to {event.peer}" + (f": {event.error}" if event.error else "")
+            message = f"lost its connection to {event.peer}" + (
+                f": {event.error}" if event.error else ""
+            )
             return event.peer, Span("detected", event.worker, time, time, message, failed=True)
         case AgentLeft():
-            return event.node, Span("detected", event.node, time, time, event.reason or "the node left")
+            return event.node, Span(
+                "detected", event.node, time, time, event.reason or "the node left"
+            )
     return None
 
 
@@ -246,8 +307,15 @@ def _keep_slowest_spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     links = [span for span in spans if span.stage in ("connected", "handshake")]
     if len(links) <= 2 * MAX_LINKS:
         return spans
-    quick = min((span for span in links if span.stage == "connected"), key=lambda span: span.end - span.begin).source
-    return tuple(span for span in spans if span.source != quick or span.stage not in ("connected", "handshake"))
+    quick = min(
+        (span for span in links if span.stage == "connected"),
+        key=lambda span: span.end - span.begin,
+    ).source
+    return tuple(
+        span
+        for span in spans
+        if span.source != quick or span.stage not in ("connected", "handshake")
+    )
 
 
 # ------------------------------------------------------------------------------------------------- Time series and runs
@@ -285,12 +353,14 @@ class History:
     started: float = 0.0
     training_started: float = 0.0  # When training started, or 0 if it has not started yet.
     latest: float = 0.0  # Time of the latest event.
-    samples: Series = ()  # Cumulative number of committed samples. It does not decrease after a restore.
+    # Cumulative number of committed samples. It does not decrease after a restore.
+    samples: Series = ()
     workers: Series = ()
     loss: Series = ()
     step_seconds: Series = ()  # Restart mode with `State`.
     collective_rate: Series = ()  # Restart mode without `State`.
-    logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)  # Metrics that the script logs.
+    # Metrics that the script logs.
+    logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)
     # Evaluation results, keyed by `name metric`.
     measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)
     compared: int = 0  # Number of slots that were verified by redundant computation.
@@ -299,12 +369,21 @@ class History:
     earlier: tuple[Run, ...] = ()
 
     def apply(
-        self, event: Event, before: Status, after: Status, *, time: float, trace: str = "", source: str = ""
+        self,
+        event: Event,
+        before: Status,
+        after: Status,
+        *,
+        time: float,
+        trace: str = "",
+        source: str = "",
     ) -> History:
         """Return the job's history updated with one event, given the job status before and after that event."""
         history = self
         if after.run != before.run:
-            earlier = (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
+            earlier = (
+                (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
+            )
             history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
         changes = history.changes.apply(event, time, trace, source, _step(after))
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
@@ -315,13 +394,21 @@ class History:
                 size = len(event.members) if event.status == "running" else 0
                 training_started = history.training_started or (time if size else 0.0)
                 workers = add(history.workers, time, _step(after), size, burst=0.0)
-                return dataclasses.replace(history, training_started=training_started, workers=workers)
+                return dataclasses.replace(
+                    history, training_started=training_started, workers=workers
+                )
             case EvaluationFinished() if event.run == after.run:
-                means = {f"{event.name} {name}".strip(): value for name, value in event.means.items()}
-                return dataclasses.replace(history, measured=_append_points(history.measured, means, time, event.step))
+                means = {
+                    f"{event.name} {name}".strip(): value for name, value in event.means.items()
+                }
+                return dataclasses.replace(
+                    history, measured=_append_points(history.measured, means, time, event.step)
+                )
             case CheckpointCommitted():
                 kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
-                return dataclasses.replace(history, checkpoints=(*kept, (time, event))[-MAX_CHECKPOINTS:])
+                return dataclasses.replace(
+                    history, checkpoints=(*kept, (time, event))[-MAX_CHECKPOINTS:]
+                )
             case CheckpointDeleted():
                 kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
                 return dataclasses.replace(history, checkpoints=kept)
@@ -329,7 +416,9 @@ class History:
 
     def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> History:
         """Return the history with the values that the heartbeats of a job in restart mode have newly reported."""
-        step, loss, logged = after.step or 0, self.loss, self.logged
+        step = after.step or 0
+        loss = self.loss
+        logged = self.logged
         for name, one in after.metrics.items():
             if one == before.metrics.get(name) or not math.isfinite(one.value):
                 continue
@@ -337,7 +426,8 @@ class History:
                 loss = add(loss, time, one.step or 0, one.value)
             else:
                 logged = _append_points(logged, {name: one.value}, time, one.step or 0)
-        step_seconds, collective_rate = self.step_seconds, self.collective_rate
+        step_seconds = self.step_seconds
+        collective_rate = self.collective_rate
         if after.step_seconds is not None and after.step != before.step:
             step_seconds = add(step_seconds, time, step, after.step_seconds)
         if after.collective_rate is not None and after.step is None:
@@ -388,7 +478,9 @@ def _step(status: Status) -> int:
     return status.committed if status.mode == "ring" else status.reported.step or 0
 
 
-def _committed(history: History, event: StepsCommitted, status: Status, steps: int, time: float) -> History:
+def _committed(
+    history: History, event: StepsCommitted, status: Status, steps: int, time: float
+) -> History:
     each = status.slots * (status.terms.micro_batch if status.terms else 0) or status.slots
     so_far = (history.samples[0][-1].high if history.samples else 0.0) + steps * each
     loss = history.loss
@@ -408,7 +500,10 @@ def _committed(history: History, event: StepsCommitted, status: Status, steps: i
 def _append_points(
     curves: Mapping[str, Series], values: Mapping[str, float], time: float, step: int
 ) -> Mapping[str, Series]:
-    """Append one point to each named series. Non-finite values and names beyond `MAX_CURVES` are ignored."""
+    """Append one point to each named series.
+
+    Non-finite values and names beyond `MAX_CURVES` are ignored.
+    """
     more = dict(curves)
     for name, value in values.items():
         if math.isfinite(value) and (name in more or len(more) < MAX_CURVES):

@@ -21,13 +21,19 @@ class RecoveryTrace:
 def count_ended(timeline: Timeline) -> int:
     """Return the number of a job's incidents whose phases can no longer change, including the start of the job.
 
-    The incident that ends a run can still change, because it continues if the job is submitted again.
+    The incident that ends a run can still change, because it continues if the job is submitted
+    again.
     """
     if not timeline.incidents or timeline.incident.recovered_at is not None:
         return len(timeline.incidents)
-    # If the ranks fail again during a recovery, their exits still have to tell when that recovery ended.
-    is_stopping = timeline.ended is None and timeline.attempt is not None and timeline.attempt.disrupted
-    return len(timeline.incidents) - (2 if is_stopping and timeline.incidents[-2].recovered_at is None else 1)
+    # If the ranks fail again during a recovery, their exits still have to tell when that recovery
+    # ended.
+    is_stopping = (
+        timeline.ended is None and timeline.attempt is not None and timeline.attempt.disrupted
+    )
+    return len(timeline.incidents) - (
+        2 if is_stopping and timeline.incidents[-2].recovered_at is None else 1
+    )
 
 
 def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
@@ -36,7 +42,9 @@ def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
         return ()
     spans = list(divide(timeline.incidents, timeline.ended or timeline.latest))
     return tuple(
-        RecoveryTrace(trace_name(timeline, number), timeline.incidents[number], tuple(spans[number]))
+        RecoveryTrace(
+            trace_name(timeline, number), timeline.incidents[number], tuple(spans[number])
+        )
         for number in numbers
         if spans[number] and timeline.incidents[number].kind not in ("start", "end")
     )

@@ -1,7 +1,8 @@
 """Predicts the speed of a job in restart mode from its throughput at the world sizes that it has had.
 
-A step may be a micro-batch at one size and cover more samples at another, so the measurements are in units of work
-(see `Workload`). The model is Amdahl's law: one unit takes ``fixed + divisible / ranks`` seconds.
+A step may be a micro-batch at one size and cover more samples at another, so the measurements are
+in units of work (see `Workload`). The model is Amdahl's law: one unit takes
+``fixed + divisible / ranks`` seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from collections.abc import Mapping, Sequence
 
 from reknit.events import MilestoneReached, Workload
 
-MEASUREMENT_TTL = 6 * 3600.0  # Seconds after which a measurement expires, because network load varies during the day.
+# Seconds after which a measurement expires, because network load varies during the day.
+MEASUREMENT_TTL = 6 * 3600.0
 MIN_SECONDS = 10.0  # The shortest measurement that counts.
 _DECAY_SECONDS = 600.0  # The time constant of the moving average.
 _MAX_EXTRAPOLATION = 2  # The factor by which a candidate may exceed the measured sizes.
@@ -32,30 +34,44 @@ class Throughput:
     """The measurements of a run."""
 
     by_size: Mapping[int, Measurement] = dataclasses.field(default_factory=dict)
-    first_step: MilestoneReached | None = None  # That of the latest attempt that has completed a step.
+    # That of the latest attempt that has completed a step.
+    first_step: MilestoneReached | None = None
     step: int | None = None  # The latest step that was observed in that attempt.
     step_at: float | None = None  # When the step changed to that value.
 
     def workload(self, generation: int) -> Workload | None:
         """Return the workload of an attempt, or None if it has not completed a step of ``reknit.State``."""
         first_step = self.first_step
-        return first_step.workload if first_step is not None and first_step.generation == generation else None
+        return (
+            first_step.workload
+            if first_step is not None and first_step.generation == generation
+            else None
+        )
 
     def remaining_steps(self) -> int | None:
         """Return the number of steps that remain at the current size, if it is known."""
         first_step = self.first_step
-        if first_step is None or first_step.workload is None or first_step.workload.remaining_steps is None:
+        if (
+            first_step is None
+            or first_step.workload is None
+            or first_step.workload.remaining_steps is None
+        ):
             return None
         completed = 0 if self.step is None else self.step - first_step.step
         return max(0, first_step.workload.remaining_steps - completed)
 
     def observed(self, size: int, step: int, step_work: float, now: float) -> Throughput:
-        """Record the current step. Only whole steps are measured, so that a long step is not cut short."""
+        """Record the current step.
+
+        Only whole steps are measured, so that a long step is not cut short.
+        """
         if self.step is None:
             return dataclasses.replace(self, step=step)
         if step == self.step:
             return self
-        by_size = {ranks: one for ranks, one in self.by_size.items() if now - one.at < MEASUREMENT_TTL}
+        by_size = {
+            ranks: one for ranks, one in self.by_size.items() if now - one.at < MEASUREMENT_TTL
+        }
         if self.step_at is not None and step > self.step:
             known = by_size.get(size, Measurement(0.0, 0.0, now))
             weight = math.exp((known.at - now) / _DECAY_SECONDS)
@@ -66,7 +82,11 @@ class Throughput:
     def step_times(self, step_work: float) -> dict[int, float]:
         """Return the seconds that an amount of work took at each measured size."""
         measured = self.by_size.items()
-        return {size: step_work * one.seconds / one.work for size, one in measured if one.seconds >= MIN_SECONDS}
+        return {
+            size: step_work * one.seconds / one.work
+            for size, one in measured
+            if one.seconds >= MIN_SECONDS
+        }
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,8 +105,8 @@ class ThroughputModel:
             divisible = (seconds - self.step_times[others[0]]) / (1 / nearest - 1 / others[0])
             fixed = min(max(seconds - divisible / nearest, 0.0), seconds)
         else:
-            # Collectives may overlap with computation, so their time is only an upper bound of the fixed part. The
-            # optimistic bound in each direction lets the job try a second size.
+            # Collectives may overlap with computation, so their time is only an upper bound of the
+            # fixed part. The optimistic bound in each direction lets the job try a second size.
             fixed = self.waiting * seconds if workers < nearest else 0.0
         return fixed + (seconds - fixed) * nearest / workers
 
@@ -99,5 +119,11 @@ class ThroughputModel:
         """Return the usable sizes from `least` to `most`, without those that are too large to predict."""
         allowed = [size for size in self.sizes if least <= size <= most]
         largest_measured = max(self.step_times)
-        next_size = min((size for size in allowed if size > largest_measured), default=largest_measured)
-        return [size for size in allowed if size <= max(next_size, _MAX_EXTRAPOLATION * largest_measured)]
+        next_size = min(
+            (size for size in allowed if size > largest_measured), default=largest_measured
+        )
+        return [
+            size
+            for size in allowed
+            if size <= max(next_size, _MAX_EXTRAPOLATION * largest_measured)
+        ]

@@ -1,7 +1,8 @@
 """A time series that uses bounded memory by downsampling its older points.
 
-The latest points are kept at full resolution. When a level is full, its older half is merged, four points into one, and
-moved to the next level. A month of data then needs about 3,000 points, while the last minutes remain exact.
+The latest points are kept at full resolution. When a level is full, its older half is merged, four
+points into one, and moved to the next level. A month of data then needs about 3,000 points, while
+the last minutes remain exact.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from typing import NamedTuple, TypeAlias
 
 KEPT = 256  # A level is full at twice this many points, and then moves this many to the next level.
 JOINED = 4  # Number of points that are merged into one.
-BURST = 0.1  # Values within this many seconds form one point. Such bursts follow a membership change.
-MIN_RATE_INTERVAL = 0.5  # Minimum number of seconds between two points from which a rate is computed.
+# Values within this many seconds form one point. Such bursts follow a membership change.
+BURST = 0.1
+# Minimum number of seconds between two points from which a rate is computed.
+MIN_RATE_INTERVAL = 0.5
 
 
 class Point(NamedTuple):
@@ -28,14 +31,17 @@ class Point(NamedTuple):
 
 
 Series: TypeAlias = tuple[tuple[Point, ...], ...]
-"""A time series, stored as levels of decreasing resolution, with the most recent points in the first level.
+"""A time series, stored as levels of decreasing resolution, with the most recent points in the
+first level.
 
 The points within a level are in chronological order.
 """
 
 
 def add(curve: Series, time: float, step: int, value: float, burst: float = BURST) -> Series:
-    """Return the series with one more value. A timestamp that goes backward is clamped to the previous one.
+    """Return the series with one more value.
+
+    A timestamp that goes backward is clamped to the previous one.
 
     Values that arrive within `burst` seconds are merged into one point. Use 0 for a step function.
     """
@@ -53,16 +59,21 @@ def _compact(curve: Series, level: int) -> Series:
         return curve
     joined = tuple(merge_points(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
     older = curve[level + 1] if level + 1 < len(curve) else ()
-    return _compact((*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1)
+    return _compact(
+        (*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1
+    )
 
 
 def merge_points(points: Sequence[Point]) -> Point:
     """Merge consecutive points of a time series into one point with their mean, minimum and maximum."""
     if len(points) == 1:
         return points[0]
-    last, weight = points[-1], sum(p.weight for p in points)
+    last = points[-1]
+    weight = sum(p.weight for p in points)
     mean = sum(p.mean * p.weight for p in points) / weight
-    return Point(last.time, last.step, mean, min(p.low for p in points), max(p.high for p in points), weight)
+    return Point(
+        last.time, last.step, mean, min(p.low for p in points), max(p.high for p in points), weight
+    )
 
 
 def points_between(curve: Series, since: float, until: float, most: int) -> list[Point]:
@@ -70,7 +81,8 @@ def points_between(curve: Series, since: float, until: float, most: int) -> list
     points = [p for level in reversed(curve) for p in level if since <= p.time <= until]
     if len(points) <= most:
         return points
-    begin, width = points[0].time, (points[-1].time - points[0].time) / (most - 1)
+    begin = points[0].time
+    width = (points[-1].time - points[0].time) / (most - 1)
     return [
         merge_points(list(group))
         for _, group in groupby(points, lambda p: int((p.time - begin) / width) if width else 0)

@@ -6,7 +6,14 @@ import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
 
-from reknit.events import DrainRequested, Event, MilestoneReached, NodeHeartbeat, WorkerHeartbeat, WorldChanged
+from reknit.events import (
+    DrainRequested,
+    Event,
+    MilestoneReached,
+    NodeHeartbeat,
+    WorkerHeartbeat,
+    WorldChanged,
+)
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import Status
 
@@ -54,8 +61,8 @@ class Trend:
 def is_exhaustion_imminent(left: float, span: float, soon: float) -> bool:
     """Return whether a resource that is predicted to last `left` more seconds should raise an alert.
 
-    A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A shorter trend is
-    extrapolated for only three times its span.
+    A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A
+    shorter trend is extrapolated for only three times its span.
     """
     return left < (soon if span >= 60.0 else 3.0 * span)
 
@@ -68,7 +75,8 @@ def _slope(samples: tuple[tuple[float, float], ...]) -> float:
 
 
 LINK_FAILURE_WINDOW = 600.0  # Seconds for which a broken connection is remembered.
-SLOWNESS_THRESHOLD = 1.5  # A worker is tracked once its compute time reaches this multiple of the median of the others.
+# A worker is tracked once its compute time reaches this multiple of the median of the others.
+SLOWNESS_THRESHOLD = 1.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -91,9 +99,12 @@ class HealthSignals:
     # For each slow worker, the ratio of its compute time to that of the other workers.
     slowness: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
     breaks: tuple[LinkFailure, ...] = ()
-    replaced: frozenset[str] = frozenset()  # Nodes on which a worker was replaced because it kept slowing down.
+    # Nodes on which a worker was replaced because it kept slowing down.
+    replaced: frozenset[str] = frozenset()
 
-    def apply_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat, now: float) -> HealthSignals:
+    def apply_heartbeat(
+        self, heartbeat: WorkerHeartbeat | NodeHeartbeat, now: float
+    ) -> HealthSignals:
         """Update the memory and disk usage trends from one heartbeat.
 
         Memory that a worker allocates while starting or syncing does not count as growth.
@@ -101,7 +112,11 @@ class HealthSignals:
         if isinstance(heartbeat, NodeHeartbeat):
             known = self.disks.get(heartbeat.node, Trend())
             trend = known.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else known
-            signals = self if trend is known else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
+            signals = (
+                self
+                if trend is known
+                else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
+            )
             return signals.with_memory(heartbeat.ranks, now) if _is_training(heartbeat) else signals
         if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
@@ -126,14 +141,19 @@ class HealthSignals:
         match event:
             case WorldChanged(mode="restart"):
                 return dataclasses.replace(self, memory={})
-            case MilestoneReached(milestone="first_step"):  # Collectives during the setup may have started a trend.
+            # Collectives during the setup may have started a trend.
+            case MilestoneReached(milestone="first_step"):
                 return dataclasses.replace(self, memory={})
             case WorldChanged():
                 nodes = {m.worker: m.node for m in event.members}
                 recent = (b for b in self.breaks if at - b.at < LINK_FAILURE_WINDOW)
                 return dataclasses.replace(self, breaks=(*recent, *_broken_links(event, nodes, at)))
-            case DrainRequested(replace=True, target=target) if _was_slow(event) and target in after.workers:
-                return dataclasses.replace(self, replaced=self.replaced | {after.workers[target].node})
+            case DrainRequested(replace=True, target=target) if (
+                _was_slow(event) and target in after.workers
+            ):
+                return dataclasses.replace(
+                    self, replaced=self.replaced | {after.workers[target].node}
+                )
         # In restart mode, the membership change resets all trends.
         candidates = self.memory if after.mode == "ring" else ()
         restarted = [w for w in candidates if _incarnation(before, w) != _incarnation(after, w)]
@@ -161,14 +181,19 @@ def _is_training(heartbeat: NodeHeartbeat) -> bool:
     return bool(progress.collective_rate if progress.step is None else progress.step_seconds)
 
 
-def _broken_links(world: WorldChanged, nodes: Mapping[str, str], at: float) -> tuple[LinkFailure, ...]:
+def _broken_links(
+    world: WorldChanged, nodes: Mapping[str, str], at: float
+) -> tuple[LinkFailure, ...]:
     """Return the broken connections between nodes that caused a membership change in which no worker was removed."""
     if world.removed or world.planned:
         return ()
     ends = {
         (min(a, b), max(a, b))
         for e in world.evidence
-        if e.source == "ring" and (a := nodes.get(e.about)) and (b := nodes.get(e.observer)) and a != b
+        if e.source == "ring"
+        and (a := nodes.get(e.about))
+        and (b := nodes.get(e.observer))
+        and a != b
     }
     return tuple(LinkFailure(at, a, b) for a, b in sorted(ends))
 

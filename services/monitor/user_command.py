@@ -16,9 +16,16 @@ _MAX_ERROR_LENGTH = 200  # Maximum number of characters of stderr in an error me
 
 
 async def run(
-    argv: Sequence[str], *, timeout_seconds: float, stdin: bytes = b"", unset: Sequence[str] = (), **env: str
+    argv: Sequence[str],
+    *,
+    timeout_seconds: float,
+    stdin: bytes = b"",
+    unset: Sequence[str] = (),
+    **env: str,
 ) -> str:
-    """Run a command and return its standard output. Background processes that it starts keep running.
+    """Run a command and return its standard output.
+
+    Background processes that it starts keep running.
 
     Args:
         argv: The program and its arguments.
@@ -28,8 +35,8 @@ async def run(
         env: Environment variables to add.
 
     Raises:
-        OSError: If the command cannot be started, times out, or exits with a nonzero code. In the last case, the
-            message includes the last line of stderr.
+        OSError: If the command cannot be started, times out, or exits with a nonzero code. In the
+            last case, the message includes the last line of stderr.
     """
     name = Path(argv[0]).name
     # Use memory files instead of pipes, which background processes of the command could keep open.
@@ -47,7 +54,10 @@ async def run(
                 stdout=out,
                 stderr=error_file,
                 # The endpoint variable contains the broker's password.
-                env={key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)} | env,
+                env={
+                    key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)
+                }
+                | env,
                 start_new_session=True,
             )
         except ValueError as error:  # An argument contains a null byte.
@@ -58,10 +68,17 @@ async def run(
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-            raise OSError(f"{name} timed out after {timeout_seconds:.0f} s and was killed") from None
+            raise OSError(
+                f"{name} timed out after {timeout_seconds:.0f} s and was killed"
+            ) from None
         if code:
             error_file.seek(0)
-            last = error_file.read().decode(errors="replace").strip().rpartition("\n")[2][:_MAX_ERROR_LENGTH]
+            last = (
+                error_file.read()
+                .decode(errors="replace")
+                .strip()
+                .rpartition("\n")[2][:_MAX_ERROR_LENGTH]
+            )
             raise OSError(f"{name} exited with code {code}" + (f": {last}" if last else ""))
         out.seek(0)
         return out.read().decode(errors="replace")

@@ -1,1 +1,4 @@
-"""The reduction server, which adds a share of the workers' gradients. See docs/design/reduction-servers.md."""
+"""The reduction server, which adds a share of the workers' gradients.
+
+See docs/design/reduction-servers.md.
+"""

@@ -1,6 +1,9 @@
-"""The process of a reduction server. It offers the server to each run of its job, and drains it on SIGTERM.
+"""The process of a reduction server.
 
-Only the discovery of a server needs the broker. Workers that know its address keep using it during a broker outage.
+It offers the server to each run of its job, and drains it on SIGTERM.
+
+Only the discovery of a server needs the broker. Workers that know its address keep using it during
+a broker outage.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ NAME = "reduction"
 _CONNECT_TIMEOUT = 60.0
 _FLUSH_TIMEOUT = 2.0
 _DRAIN_POLL_INTERVAL = 0.02
-_TRACE_INTERVAL = 10.0  # Seconds between two successful rounds that are traced. Every failed round is traced.
+# Seconds between two successful rounds that are traced. Every failed round is traced.
+_TRACE_INTERVAL = 10.0
 
 _log = log.get(NAME)
 
@@ -63,8 +67,13 @@ class _Service:
     """Connects a `ReductionServer` to the event log of its job."""
 
     def __init__(self, context: ServerContext, bus: Bus) -> None:
-        self._context, self._bus = context, bus
-        tls = MutualTls(context.endpoint.key, context.job, context.encrypt_links) if context.endpoint.key else None
+        self._context = context
+        self._bus = bus
+        tls = (
+            MutualTls(context.endpoint.key, context.job, context.encrypt_links)
+            if context.endpoint.key
+            else None
+        )
         self._server = ReductionServer(
             context.job, context.name, context.secret, context.host, tls=tls, on_round=self._trace
         )
@@ -81,7 +90,9 @@ class _Service:
             asyncio.get_running_loop().add_signal_handler(number, self._stop.set)
         try:
             async with Tasks() as tasks:
-                await self._bus.follow(self._on_event, job=self._context.job, areas=("job", "reduction"))
+                await self._bus.follow(
+                    self._on_event, job=self._context.job, areas=("job", "reduction")
+                )
                 self._live = True
                 self._bus.on_new_log.append(self._forget_run)
                 self._offer()
@@ -105,7 +116,8 @@ class _Service:
         run = self._submitted.run if self._submitted is not None else ""
         match event := received.event:
             case JobSubmitted() if lifecycle.is_run_start(event, run, over=self._over):
-                self._submitted, self._over = event, False
+                self._submitted = event
+                self._over = False
                 self._offer()
             case JobFinished() if lifecycle.is_run_end(event, run, over=self._over):
                 self._over = True
@@ -113,17 +125,30 @@ class _Service:
                 if event.address == self._server.address:
                     self._registered = True
                 elif self._registered:
-                    message = f"another reduction server, at {event.address}, has taken the name {event.server!r}"
-                    self._fail(UsageError(message, hint="give each server its own name with --name"))
+                    message = (
+                        f"another reduction server, at {event.address}, has taken the name "
+                        f"{event.server!r}"
+                    )
+                    self._fail(
+                        UsageError(message, hint="give each server its own name with --name")
+                    )
 
     def _offer(self) -> None:
         """Offer this server to the job's current run, if there is one."""
-        context, submitted = self._context, self._submitted
+        context = self._context
+        submitted = self._submitted
         if not self._live or submitted is None or self._over or self._stop.is_set():
             return
-        if submitted.secret_check and submitted.secret_check != secret_check(context.secret, context.job):
+        if submitted.secret_check and submitted.secret_check != secret_check(
+            context.secret, context.job
+        ):
             message = f"this server's secret does not match the secret of job {context.job!r}"
-            self._fail(Unauthorized(message, hint="pass the same --secret-file or REKNIT_SECRET as on the job's nodes"))
+            self._fail(
+                Unauthorized(
+                    message,
+                    hint="pass the same --secret-file or REKNIT_SECRET as on the job's nodes",
+                )
+            )
             return
         offer = ReductionServerJoined(
             run=submitted.run, server=context.name, address=self._server.address, pid=os.getpid()
@@ -149,10 +174,13 @@ class _Service:
 
     async def _drain(self) -> None:
         """Ask the workers to disconnect after their current round, and wait for that for at most the grace period."""
-        context, server = self._context, self._server
+        context = self._context
+        server = self._server
         server.draining = True
         if self._submitted is not None:
-            left = ReductionServerLeft(run=self._submitted.run, server=context.name, address=server.address)
+            left = ReductionServerLeft(
+                run=self._submitted.run, server=context.name, address=server.address
+            )
             self._bus.post(context.job, left)
         deadline = time.monotonic() + context.grace
         while server.workers and time.monotonic() < deadline:  # noqa: ASYNC110 - Other threads change the number.
@@ -161,7 +189,9 @@ class _Service:
         _log.info("stopped", **dataclasses.asdict(server.counters))
 
     def _trace(self, report: RoundReport) -> None:
-        if not report.error and (report.round.probe or time.monotonic() - self._traced_at < _TRACE_INTERVAL):
+        if not report.error and (
+            report.round.probe or time.monotonic() - self._traced_at < _TRACE_INTERVAL
+        ):
             return
         self._traced_at = time.monotonic()
         attributes: dict[str, telemetry.Value] = {
@@ -170,6 +200,15 @@ class _Service:
             "chunks": len(report.round.chunks),
             "bytes": sum(size for _, size in report.round.chunks),
         }
-        root = telemetry.Root("reduction.round", at=report.start, error=report.error, attributes=attributes)
+        root = telemetry.Root(
+            "reduction.round", at=report.start, error=report.error, attributes=attributes
+        )
         root.end()
-        telemetry.add(root.trace, "reduction.add", report.start, report.end, error=report.error, attributes=attributes)
+        telemetry.add(
+            root.trace,
+            "reduction.add",
+            report.start,
+            report.end,
+            error=report.error,
+            attributes=attributes,
+        )

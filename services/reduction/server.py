@@ -1,9 +1,10 @@
 """Accepts the workers' connections, and adds the chunks that they upload.
 
-Each connection has a thread that waits for the description of a round and sends keepalive frames. When all workers of a
-round have sent it, one more thread computes the round. That thread reads the terms of each chunk in the canonical
-order, so terms that arrive early wait in the kernel's socket buffers. The server therefore holds only a few chunks
-per round, and TCP's flow control slows down a worker that is ahead of the others.
+Each connection has a thread that waits for the description of a round and sends keepalive frames.
+When all workers of a round have sent it, one more thread computes the round. That thread reads the
+terms of each chunk in the canonical order, so terms that arrive early wait in the kernel's socket
+buffers. The server therefore holds only a few chunks per round, and TCP's flow control slows down a
+worker that is ahead of the others.
 """
 
 from __future__ import annotations
@@ -32,21 +33,27 @@ from reknit.network.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
 
 _MAX_WORKERS = 4096
 _UNACKNOWLEDGED_MILLISECONDS = 4000
-"""The time after which the kernel closes a connection whose worker is unreachable or has stopped reading."""
+"""The time after which the kernel closes a connection whose worker is unreachable or has stopped
+reading.
+"""
 
 _log = log.get("reduction")
 
 
 @dataclasses.dataclass(slots=True)
 class Counters:
-    """The totals of a server since it started. Rounds that only measure its bandwidth are not counted."""
+    """The totals of a server since it started.
+
+    Rounds that only measure its bandwidth are not counted.
+    """
 
     rounds: int = 0
     chunks: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0
     failed_rounds: int = 0
-    rejected: int = 0  # The number of connections that were closed because of an invalid or stale frame.
+    # The number of connections that were closed because of an invalid or stale frame.
+    rejected: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,7 +70,8 @@ class _Client:
     """The connection of one worker."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.id = secrets.randbits(63)  # Random, so that it also differs from the IDs of earlier server processes.
+        # Random, so that it also differs from the IDs of earlier server processes.
+        self.id = secrets.randbits(63)
         self.sock = sock
         self.host: str = sock.getpeername()[0]
         self._lock = threading.Lock()
@@ -115,13 +123,17 @@ class ReductionServer:
         on_round: Callable[[RoundReport], None] = lambda _report: None,
     ) -> None:
         self.counters = Counters()
-        self.draining = False  # Once this is set, the server asks the workers to disconnect after their current round.
+        # Once this is set, the server asks the workers to disconnect after their current round.
+        self.draining = False
         self._on_round = on_round
         self._lock = threading.Lock()
         self._clients: dict[int, _Client] = {}
-        self._incomplete: list[_ActiveRound] = []  # The rounds that some of their workers have not sent yet.
+        # The rounds that some of their workers have not sent yet.
+        self._incomplete: list[_ActiveRound] = []
         self._connections = SideServer(PURPOSE, self._serve, limit=_MAX_WORKERS)
-        self._listener = Listener(job, name, secret, host, self._arrived, share_memory=False, tls=tls, log_all=True)
+        self._listener = Listener(
+            job, name, secret, host, self._arrived, share_memory=False, tls=tls, log_all=True
+        )
         self.address = self._listener.address
 
     @property
@@ -142,7 +154,8 @@ class ReductionServer:
     def _serve(self, sock: socket.socket) -> None:
         if self.draining:
             return
-        sock.settimeout(None)  # A worker may still be computing the gradients of a round that it has started.
+        # A worker may still be computing the gradients of a round that it has started.
+        sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MILLISECONDS)
         client = _Client(sock)
         with self._lock:
@@ -165,19 +178,28 @@ class ReductionServer:
 
     def _next_round(self, client: _Client) -> Round:
         self._keep_alive(client)
-        while not (peer_connection.pending(client.sock) or tcp.ready(client.sock, select.POLLIN, KEEPALIVE)):
+        while not (
+            peer_connection.pending(client.sock) or tcp.ready(client.sock, select.POLLIN, KEEPALIVE)
+        ):
             self._keep_alive(client)
         header = frame_io.receive_header(client.sock)
         if header.kind is not Kind.ROUND:
-            raise WireError(f"received {header.kind.name} for round {header.step}, which has not been started")
+            raise WireError(
+                f"received {header.kind.name} for round {header.step}, which has not been started"
+            )
         if header.length > MAX_ROUND:
-            raise WireError(f"the description of a round has {header.length} bytes; the limit is {MAX_ROUND}")
+            raise WireError(
+                f"the description of a round has {header.length} bytes; the limit is {MAX_ROUND}"
+            )
         data = memoryview(bytearray(header.length))
         frame_io.receive_payload(client.sock, header, (Kind.ROUND, header.step, 0), data)
         described: Round = msgpack_codec.decode(data, Round)
         described.check()
         if client.id not in described.connections:
-            raise WireError(f"round {described.number} is stale: it does not include the connection that sent it")
+            raise WireError(
+                f"round {described.number} is stale: it does not include the connection that sent "
+                "it"
+            )
         return described
 
     def _take_part(self, client: _Client, described: Round) -> None:
@@ -188,24 +210,37 @@ class ReductionServer:
                 self._keep_alive(client)
         except OSError:
             self._abort(active)
-            active.finished.wait()  # The socket must stay open while the thread of the round uses it.
+            # The socket must stay open while the thread of the round uses it.
+            active.finished.wait()
             raise
 
     def _join(self, client: _Client, described: Round) -> _ActiveRound:
         with self._lock:
-            active = next((active for active in self._incomplete if client.id in active.clients), None)
+            active = next(
+                (active for active in self._incomplete if client.id in active.clients), None
+            )
             if active is None:
-                clients = {key: self._clients[key] for key in described.connections if key in self._clients}
-                if len(clients) < len(described.connections):  # The others close when they send the round.
-                    raise WireError(f"round {described.number} is stale: one of its workers has disconnected")
+                clients = {
+                    key: self._clients[key] for key in described.connections if key in self._clients
+                }
+                # The others close when they send the round.
+                if len(clients) < len(described.connections):
+                    raise WireError(
+                        f"round {described.number} is stale: one of its workers has disconnected"
+                    )
                 active = _ActiveRound(described, clients)
                 self._incomplete.append(active)
             if active.round != described:
-                raise WireError(f"round {described.number} differs from the round that the other workers have sent")
+                raise WireError(
+                    f"round {described.number} differs from the round that the other workers have "
+                    "sent"
+                )
             active.arrived += 1
             if active.arrived == len(active.clients):
                 self._incomplete.remove(active)
-                threading.Thread(target=self._run, args=(active,), name="round", daemon=True).start()
+                threading.Thread(
+                    target=self._run, args=(active,), name="round", daemon=True
+                ).start()
             return active
 
     def _abort(self, active: _ActiveRound) -> None:
@@ -221,18 +256,25 @@ class ReductionServer:
     def _reject(self, client: _Client, error: WireError) -> None:
         with self._lock:
             self.counters.rejected += 1
-        _log.warning("rejected a frame and closed its connection", host=client.host, reason=str(error))
+        _log.warning(
+            "rejected a frame and closed its connection", host=client.host, reason=str(error)
+        )
 
     # ------------------------------------------------------------------------------------------ The thread of a round
 
     def _run(self, active: _ActiveRound) -> None:
-        start, failure = time.time_ns(), "an unexpected error occurred"
+        start = time.time_ns()
+        failure = "an unexpected error occurred"
         try:
             self._reduce(active)
             failure = ""
         except (WireError, Broken, OSError) as error:
             failure = str(error)
-            _log.info("a round has failed; the workers will repeat it", round=active.round.number, reason=failure)
+            _log.info(
+                "a round has failed; the workers will repeat it",
+                round=active.round.number,
+                reason=failure,
+            )
         finally:
             if failure:
                 self._abort(active)
@@ -242,25 +284,34 @@ class ReductionServer:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce(self, active: _ActiveRound) -> None:
-        described, receivers = active.round, set(active.round.receivers)
+        described = active.round
+        receivers = set(active.round.receivers)
         for piece, (dtype, size) in enumerate(described.chunks):
-            total = described.blocks.sum(self._receive_terms(active, piece, size), _add_in_place(dtype))
+            total = described.blocks.sum(
+                self._receive_terms(active, piece, size), _add_in_place(dtype)
+            )
             for key, client in active.clients.items():
                 client.send_sum(described.number, piece, total if key in receivers else total[:0])
 
-    def _receive_terms(self, active: _ActiveRound, piece: int, size: int) -> Iterator[tuple[range, Buffer]]:
+    def _receive_terms(
+        self, active: _ActiveRound, piece: int, size: int
+    ) -> Iterator[tuple[range, Buffer]]:
         for term in active.round.terms:
-            client, values = active.clients[term.connection], np.empty(size, np.uint8)
+            client = active.clients[term.connection]
+            values = np.empty(size, np.uint8)
             try:
                 header = frame_io.receive_header(client.sock)
-                frame_io.receive_payload(client.sock, header, (Kind.REDUCE, active.round.number, piece), values.data)
+                frame_io.receive_payload(
+                    client.sock, header, (Kind.REDUCE, active.round.number, piece), values.data
+                )
             except WireError as error:
                 self._reject(client, error)
                 raise
             yield term.slots, values
 
     def _count(self, described: Round, *, failed: bool) -> None:
-        size, counters = sum(size for _, size in described.chunks), self.counters
+        size = sum(size for _, size in described.chunks)
+        counters = self.counters
         with self._lock:
             if failed:
                 counters.failed_rounds += 1

@@ -1,8 +1,8 @@
 """The shards service's decision logic, which assigns micro-batches and work items to workers.
 
-An assignment takes effect only after it is stored in the event log. If the service is killed before publishing an
-assignment, it recomputes the assignment after a restart. If two instances publish concurrently, compare-and-set ensures
-that only one succeeds.
+An assignment takes effect only after it is stored in the event log. If the service is killed before
+publishing an assignment, it recomputes the assignment after a restart. If two instances publish
+concurrently, compare-and-set ensures that only one succeeds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from collections.abc import Mapping, Sequence
 import xxhash
 
 from reknit._utils.formatting import format_count
-from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick, not_yet_requested
+from reknit.bus.service_runner.reducer_types import (
+    Decision,
+    Publication,
+    ReducerInput,
+    Tick,
+    not_yet_requested,
+)
 from reknit.events import (
     Event,
     LeaseGranted,
@@ -48,11 +54,18 @@ def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
         state = apply_event(state, event, input_.seq, input_.trace)
         leases = lease_state.apply_event(state.leases, event)
         if leases is not state.leases:
-            granted = input_.seq if isinstance(event, LeaseGranted) else 0  # A grant always creates a new object.
-            state = dataclasses.replace(state, leases=leases, granted_seq=max(granted, state.granted_seq))
+            # A grant always creates a new object.
+            granted = input_.seq if isinstance(event, LeaseGranted) else 0
+            state = dataclasses.replace(
+                state, leases=leases, granted_seq=max(granted, state.granted_seq)
+            )
     if not input_.live or (state.over and not state.leases.leases):
         return Decision(state)
-    plan, state = (None, state) if state.over else _next_plan(state, input_.now if isinstance(event, Tick) else None)
+    plan, state = (
+        (None, state)
+        if state.over
+        else _next_plan(state, input_.now if isinstance(event, Tick) else None)
+    )
     publications = [_plan_event(state, plan)] if plan else []
     publications += grant_leases(state.leases, state.job, state.granted_seq)
     new, requested = not_yet_requested(publications, state.requested_at, input_.now)
@@ -70,18 +83,23 @@ def _next_plan(state: ShardsState, tick: float | None) -> tuple[ShardsPlanned | 
 
     `tick` is the current time if a timer triggered the call, and ``None`` otherwise.
     """
-    world, sample_schedule = state.world, state.sample_schedule
+    world = state.world
+    sample_schedule = state.sample_schedule
     if world is None or world.status != "running" or sample_schedule is None or not world.members:
         return None, state
     chosen = _select_eligible_workers(world, state.current, state.leaving, state.min_nodes)
-    present = state.plan if state.plan is not None and state.plan.generation == world.generation else None
+    present = (
+        state.plan if state.plan is not None and state.plan.generation == world.generation else None
+    )
     if present is None:
         ranges = _split(state, sample_schedule.slots, chosen.workers)
         return _plan(state, 1, ranges, f"generation {world.generation}", chosen), state
     planned = tuple(r.worker for r in present.ranges)
     if chosen.workers != planned and not chosen.forced:
         ranges = _split(state, sample_schedule.slots, chosen.workers)
-        return _plan(state, present.version + 1, ranges, _difference(planned, chosen.workers), chosen), state
+        return _plan(
+            state, present.version + 1, ranges, _difference(planned, chosen.workers), chosen
+        ), state
     if tick is None or tick - state.tracker.checked_at < speed.CHECK_SECONDS:
         return None, state
     return _rebalance(state, present, chosen, tick)
@@ -149,17 +167,23 @@ def _plan(
 
 
 def _difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> str:
-    before, after = set(planned), set(chosen)
+    before = set(planned)
+    after = set(chosen)
     added = [w for w in chosen if w not in before]
     gone = [w for w in planned if w not in after]
-    parts = [f"{', '.join(added)} caught up"] * bool(added) + [f"no more slots for {', '.join(gone)}"] * bool(gone)
+    parts = [f"{', '.join(added)} caught up"] * bool(added) + [
+        f"no more slots for {', '.join(gone)}"
+    ] * bool(gone)
     return "; ".join(parts) or "the ring order changed"
 
 
 def _plan_event(state: ShardsState, plan: ShardsPlanned) -> Publication:
-    digest = xxhash.xxh3_64_hexdigest(repr([(r.worker, r.first, r.end) for r in plan.ranges]).encode())
+    digest = xxhash.xxh3_64_hexdigest(
+        repr([(r.worker, r.first, r.end) for r in plan.ranges]).encode()
+    )
     id_ = f"plan/{state.job}/{plan.generation}/{plan.version}/{digest}"
-    # Only the first plan is part of the membership change's trace. A rebalancing may follow hours later.
+    # Only the first plan is part of the membership change's trace. A rebalancing may follow hours
+    # later.
     trace = state.world_trace if plan.version == 1 else ""
     return Publication(plan, id_, expect_last=state.plan_seq, trace=trace)
 
@@ -186,10 +210,11 @@ def _select_eligible_workers(
 ) -> EligibleWorkers:
     """Choose the workers that may be assigned micro-batches: active ones that are synced and not leaving.
 
-    If too few nodes would remain, leaving workers keep their micro-batches. They must continue until a checkpoint is
-    saved, and only workers with micro-batches take part in that decision.
+    If too few nodes would remain, leaving workers keep their micro-batches. They must continue
+    until a checkpoint is saved, and only workers with micro-batches take part in that decision.
 
-    If no worker qualifies, the fallbacks are synced spares, then leaving workers, then syncing workers.
+    If no worker qualifies, the fallbacks are synced spares, then leaving workers, then syncing
+    workers.
     """
 
     def departing(member: Member) -> bool:
@@ -208,12 +233,18 @@ def _select_eligible_workers(
     return EligibleWorkers(workers, forced=not active, notes=_notes(excluded, current, gone))
 
 
-def _notes(excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]) -> tuple[str, ...]:
+def _notes(
+    excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]
+) -> tuple[str, ...]:
     reasons = {
         "syncing": [m.worker for m in excluded if key_of(m) not in current],
         "leaving": [m.worker for m in excluded if key_of(m) in departing & current],
-        "spare": [m.worker for m in excluded if m.role == "spare" and key_of(m) in current - departing],
+        "spare": [
+            m.worker for m in excluded if m.role == "spare" and key_of(m) in current - departing
+        ],
     }
     return tuple(
-        f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in reasons.items() if names
+        f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {what}"
+        for what, names in reasons.items()
+        if names
     )

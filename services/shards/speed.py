@@ -10,9 +10,9 @@ from reknit.events import Member, Range, WorkerHeartbeat
 from reknit.job.sampling.micro_batch_assignment import shares, split
 
 # ------------------------------------------------------------------------------------------------------ Prior estimates
-# Prior estimates balance a job on heterogeneous machines from its first step, and give a replacement worker the right
-# share immediately. They come from node labels and from earlier plans in the event log, and the latest value wins.
-# Speeds are relative: a typical worker has speed 1.
+# Prior estimates balance a job on heterogeneous machines from its first step, and give a
+# replacement worker the right share immediately. They come from node labels and from earlier plans
+# in the event log, and the latest value wins. Speeds are relative: a typical worker has speed 1.
 
 
 Speeds = Mapping[tuple[str, ...], float]  # Relative speed by (node,) or (node, worker).
@@ -23,14 +23,17 @@ def with_node_label(speeds: Speeds, node: str, speed: float) -> Speeds:
     return {key: known for key, known in speeds.items() if key[0] != node} | {(node,): speed}
 
 
-def with_measurements(speeds: Speeds, members: Sequence[Member], found: Mapping[str, float]) -> Speeds:
+def with_measurements(
+    speeds: Speeds, members: Sequence[Member], found: Mapping[str, float]
+) -> Speeds:
     """Return the worker speed estimates updated with measured speeds.
 
     The median speed on each node becomes the estimate for new workers on that node.
     """
     if not found:  # Most plans contain no measurements.
         return speeds
-    known, nodes = dict(speeds), dict[str, list[float]]()
+    known = dict(speeds)
+    nodes = dict[str, list[float]]()
     for member in members:
         if (speed := found.get(member.worker)) is not None:
             known[member.node, member.worker] = speed
@@ -43,37 +46,46 @@ def _known_speed(speeds: Speeds, member: Member) -> float:
     return speeds.get((member.node, member.worker), speeds.get((member.node,), 1.0))
 
 
-def expected_seconds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> dict[str, float]:
+def expected_seconds(
+    speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
+) -> dict[str, float]:
     """Return each worker's seconds per micro-batch: the measured value, or an estimate from its relative speed."""
     baseline = _baseline_seconds(speeds, members, seconds)
     return {m.worker: seconds.get(m.worker) or baseline / _known_speed(speeds, m) for m in members}
 
 
-def relative_speeds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> dict[str, float]:
+def relative_speeds(
+    speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
+) -> dict[str, float]:
     """Convert each worker's measured seconds per micro-batch to a relative speed, where a typical worker has 1."""
     baseline = _baseline_seconds(speeds, members, seconds)
     return {worker: float(f"{baseline / elapsed:.3g}") for worker, elapsed in seconds.items()}
 
 
-def _baseline_seconds(speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]) -> float:
+def _baseline_seconds(
+    speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
+) -> float:
     """Return the seconds per micro-batch of a worker with relative speed 1, or 1.0 if nothing has been measured."""
     found = [seconds[m.worker] * _known_speed(speeds, m) for m in members if m.worker in seconds]
     return statistics.median_low(found) if found else 1.0
 
 
 # --------------------------------------------------------------------------------------------------------- Measurements
-# The service measures each worker's compute time per slot, because the all-reduce makes all step times equal. A new
-# split must save more than 10% in several consecutive checks. Each change raises the number of required checks, which
-# prevents oscillation when a worker speeds up after getting less work.
+# The service measures each worker's compute time per slot, because the all-reduce makes all step
+# times equal. A new split must save more than 10% in several consecutive checks. Each change raises
+# the number of required checks, which prevents oscillation when a worker speeds up after getting
+# less work.
 
 
-SMOOTHING = 0.2  # Weight of one heartbeat in the moving average. At 4 Hz, the average covers about one second.
+# Weight of one heartbeat in the moving average. At 4 Hz, the average covers about one second.
+SMOOTHING = 0.2
 CHECK_SECONDS = 5.0
 MIN_GAIN = 0.10  # Minimum fraction of the predicted step time that a new split must save.
 MIN_SAVING = 0.001  # Minimum saving in seconds. Smaller differences are measurement noise.
 MIN_CHECKS = 3
 MAX_CHECKS = 24
-STRAGGLER_FACTOR = 1.5  # A worker that is this many times slower than the others' median is named as a straggler.
+# A worker that is this many times slower than the others' median is named as a straggler.
+STRAGGLER_FACTOR = 1.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,11 +120,15 @@ class SpeedTracker:
         """Record the fraction of the step time that rebalancing the micro-batches is currently predicted to save."""
         promising = self.promising + 1 if gain > MIN_GAIN else 0
         decayed = self.required_checks - 1 if promising == 0 else self.required_checks
-        return dataclasses.replace(self, promising=promising, required_checks=max(MIN_CHECKS, decayed), checked_at=now)
+        return dataclasses.replace(
+            self, promising=promising, required_checks=max(MIN_CHECKS, decayed), checked_at=now
+        )
 
     def changed(self) -> SpeedTracker:
         """Record that micro-batches were rebalanced, and double the wait before the next rebalancing."""
-        return dataclasses.replace(self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks))
+        return dataclasses.replace(
+            self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks)
+        )
 
 
 def assign_by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ...]:
@@ -128,25 +144,33 @@ def predict_compute_time(ranges: Sequence[Range], seconds: Mapping[str, float]) 
     return max((r.end - r.first) * seconds[r.worker] for r in ranges)
 
 
-def predicted_gain(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> float:
+def predicted_gain(
+    current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]
+) -> float:
     """Return the fraction of a step's compute time that a new micro-batch assignment saves; 0 if it is negligible."""
-    before, after = predict_compute_time(current, seconds), predict_compute_time(proposed, seconds)
+    before = predict_compute_time(current, seconds)
+    after = predict_compute_time(proposed, seconds)
     return (before - after) / before if before - after >= MIN_SAVING else 0.0
 
 
-def describe(current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]) -> str:
+def describe(
+    current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]
+) -> str:
     """Explain why micro-batches are reassigned, naming the straggler (if any) and the predicted time saving."""
-    before, after = predict_compute_time(current, seconds), predict_compute_time(proposed, seconds)
+    before = predict_compute_time(current, seconds)
+    after = predict_compute_time(proposed, seconds)
     saving = f"compute time per step drops from {before * 1e3:.0f} to {after * 1e3:.0f} ms"
     slowest = max(seconds, key=lambda w: (seconds[w], w))
     others = [s for w, s in seconds.items() if w != slowest]
     baseline = statistics.median(others) if others else 0.0
     if not others or seconds[slowest] < STRAGGLER_FACTOR * baseline:
         return f"rebalanced by measured speed: {saving}"
-    had, gets = _count(current, slowest), _count(proposed, slowest)
+    had = _count(current, slowest)
+    gets = _count(proposed, slowest)
     return (
-        f"{slowest} takes {seconds[slowest] * 1e3:.0f} ms per slot and the others {baseline * 1e3:.0f} ms, so it "
-        f"gets {gets} of {proposed[-1].end} slots instead of {had}; {saving}"
+        f"{slowest} takes {seconds[slowest] * 1e3:.0f} ms per slot and the others "
+        f"{baseline * 1e3:.0f} ms, so it gets {gets} of {proposed[-1].end} slots instead of "
+        f"{had}; {saving}"
     )
 
 

@@ -1,4 +1,7 @@
-"""Elastic, fault-tolerant PyTorch training. Start a script with `reknit run`, and see `State` and `join`."""
+"""Elastic, fault-tolerant PyTorch training.
+
+Start a script with `reknit run`, and see `State` and `join`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Horovod's PyTorch API. Replace ``import horovod.torch as hvd`` with ``import reknit.horovod as hvd``.
+"""Horovod's PyTorch API.
+
+Replace ``import horovod.torch as hvd`` with ``import reknit.horovod as hvd``.
 
 See docs/how-to/horovod.md.
 """
@@ -77,4 +79,7 @@ Adasum = ReduceOp.ADASUM
 
 
 def __getattr__(name: str) -> NoReturn:
-    raise AttributeError(f"reknit.horovod does not implement {name!r}; docs/how-to/horovod.md lists the supported API")
+    raise AttributeError(
+        f"reknit.horovod does not implement {name!r}; docs/how-to/horovod.md lists the supported "
+        "API"
+    )

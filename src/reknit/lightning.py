@@ -1,4 +1,6 @@
-"""Resumes a Lightning ``Trainer`` at the exact batch. Call ``reknit.lightning.attach(trainer)`` before ``fit``.
+"""Resumes a Lightning ``Trainer`` at the exact batch.
+
+Call ``reknit.lightning.attach(trainer)`` before ``fit``.
 
 See docs/how-to/lightning.md.
 """

@@ -1,6 +1,7 @@
 """Loads the emulator when torch is imported, and gives tests access to its counters and faults.
 
-`install.py` installs this file as the package `cuda_emulator`, which every process of the environment imports.
+`install.py` installs this file as the package `cuda_emulator`, which every process of the
+environment imports.
 """
 
 import ctypes
@@ -19,12 +20,17 @@ def counters() -> dict[str, int]:
 
 
 def fail(error: int = _ECC_ERROR) -> None:
-    """Make all later CUDA calls of this process fail, by default with an uncorrectable ECC error."""
+    """Make all later CUDA calls of this process fail, by default with an uncorrectable ECC
+    error.
+    """
     _load("libcuda.so.1").emu_fail(error)
 
 
 def disconnect() -> None:
-    """Make this process's NCCL operations hang, as if its link had failed. Other connections keep working."""
+    """Make this process's NCCL operations hang, as if its link had failed.
+
+    Other connections keep working.
+    """
     _load("libcuda.so.1").emu_disconnect()
 
 
@@ -40,7 +46,8 @@ def _load(name: str, mode: int = os.RTLD_GLOBAL) -> ctypes.CDLL:
 class _ImportWatcher:
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> None:
-        if name == "torch":  # Symbols that are loaded first take precedence over those of NVIDIA's libraries.
+        # Symbols that are loaded first take precedence over those of NVIDIA's libraries.
+        if name == "torch":
             _load("libcuda.so.1")
             _load("libnvidia-ml.so.1")
         elif name == "torch.nn":  # torch has loaded its native code by now.
@@ -48,5 +55,6 @@ class _ImportWatcher:
 
 
 if os.environ.get("CUDA_EMULATOR") != "0":
-    os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"  # torch would replace some kernels with those of Triton.
+    # torch would replace some kernels with those of Triton.
+    os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"
     sys.meta_path.insert(0, _ImportWatcher)

@@ -34,7 +34,9 @@ def test_process_in_another_session_is_killed_when_the_run_is_interrupted(number
 
 def test_forked_child_does_not_keep_the_sweeper_waiting() -> None:
     # The child reads its standard input, so it lives until the test leaves the context.
-    source = RUN.replace("sys.stdin.read()", "import os\nkept.communicate() if os.fork() else sys.stdin.read()")
+    source = RUN.replace(
+        "sys.stdin.read()", "import os\nkept.communicate() if os.fork() else sys.stdin.read()"
+    )
     command, tests = [sys.executable, "-c", source], Path(__file__).parents[1]
     with subprocess.Popen(command, cwd=tests, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
         job = int(run.stdout.readline())

@@ -1,7 +1,9 @@
-"""Installs the wheel in a new environment and follows docs/quickstart.md there. `make test-wheel` runs this file.
+"""Installs the wheel in a new environment and follows docs/quickstart.md there.
 
-pytest does not collect this file by default, because it downloads all dependencies. WHEEL_PYTHON selects the
-interpreter of the new environment.
+`make test-wheel` runs this file.
+
+pytest does not collect this file by default, because it downloads all dependencies. WHEEL_PYTHON
+selects the interpreter of the new environment.
 """
 
 from __future__ import annotations
@@ -39,17 +41,26 @@ torch.testing.assert_close(model.state_dict(), torch.load("reference.pt"), rtol=
 
 @pytest.fixture
 def installed(sandbox: Sandbox) -> Iterator[Sandbox]:
-    """Provide a sandbox whose commands come from a new environment that contains the wheel and its dependencies."""
-    sandbox.env = {name: value for name, value in sandbox.env.items() if not name.startswith("PYTHON")}
-    # pytest would keep its own temporary directory, and an environment with torch can have several gigabytes.
+    """Provide a sandbox whose commands come from a new environment that contains the wheel and its
+    dependencies.
+    """
+    sandbox.env = {
+        name: value for name, value in sandbox.env.items() if not name.startswith("PYTHON")
+    }
+    # pytest would keep its own temporary directory, and an environment with torch can have several
+    # gigabytes.
     with tempfile.TemporaryDirectory(prefix="wheel-") as path:
         dist, venv = Path(path, "dist"), Path(path, "venv")
-        subprocess.run([sys.executable, "-m", "build", "--outdir", dist, ROOT], env=sandbox.env, check=True)
+        subprocess.run(
+            [sys.executable, "-m", "build", "--outdir", dist, ROOT], env=sandbox.env, check=True
+        )
         [wheel] = dist.glob("*.whl")
         python = os.environ.get("WHEEL_PYTHON", sys.executable)
         subprocess.run([python, "-m", "venv", venv], env=sandbox.env, check=True)
         subprocess.run(
-            [venv / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheel], env=sandbox.env, check=True
+            [venv / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheel],
+            env=sandbox.env,
+            check=True,
         )
         sandbox.env["PATH"] = f"{venv / 'bin'}:{os.defpath}"
         [package] = call(sandbox, "python", "-c", "import reknit; print(reknit.__file__)").out
@@ -70,11 +81,18 @@ def call(sandbox: Sandbox, *words: str) -> Command:
 
 def reknit_commands() -> list[list[str]]:
     """Return the words of the page's `reknit` commands, in order."""
-    lines = [line for block in code_blocks("bash") if block.page == PAGE for line in block.code.splitlines()]
+    lines = [
+        line
+        for block in code_blocks("bash")
+        if block.page == PAGE
+        for line in block.code.splitlines()
+    ]
     return [shlex.split(line, comments=True) for line in lines if line.startswith("reknit ")]
 
 
-def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(installed: Sandbox) -> None:
+def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
+    installed: Sandbox,
+) -> None:
     doctor, run_ddp, run_state, status, *reports, dashboard, resume, export = reknit_commands()
     for name in ("ddp.py", "train.py"):
         installed.script(name, program(PAGE, name).code)
@@ -87,10 +105,15 @@ def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(instal
     os.kill(workers[-1]["pid"], signal.SIGKILL)
     job.until("from memory", TIMEOUT)
     epochs = job.shown.count(": loss ")
-    poll(lambda: all("SIGKILL" in call(installed, *report).shown for report in reports), "the reports of the kill")
+    poll(
+        lambda: all("SIGKILL" in call(installed, *report).shown for report in reports),
+        "the reports of the kill",
+    )
     server = start(installed, *dashboard)
     server.until("http://", TIMEOUT)
-    httpx.get(re.findall(r"http://\S+", server.shown)[0], trust_env=False, timeout=TIMEOUT).raise_for_status()
+    httpx.get(
+        re.findall(r"http://\S+", server.shown)[0], trust_env=False, timeout=TIMEOUT
+    ).raise_for_status()
     server.process.terminate()
 
     poll(lambda: job.shown.count(": loss ") > epochs, "an epoch after the restart")
@@ -104,5 +127,7 @@ def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(instal
     installed.script("reference.py", without_sleep + SAVE_REFERENCE)
     arguments = run_state[run_state.index("train.py") + 1 :]
     call(installed, "torchrun", "--standalone", "--nproc-per-node=2", "reference.py", *arguments)
-    [load_model] = [block.code for block in code_blocks("python") if block.page == PAGE and not block.title]
+    [load_model] = [
+        block.code for block in code_blocks("python") if block.page == PAGE and not block.title
+    ]
     call(installed, "python", "-c", load_model + COMPARE_WITH_REFERENCE)

@@ -1,4 +1,6 @@
-"""Tests that the simulated broker models compare-and-set, deduplication, catch-up and heartbeat loss."""
+"""Tests that the simulated broker models compare-and-set, deduplication, catch-up and heartbeat
+loss.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,9 @@ def test_events_survive_broker_outage_and_arrive_in_order() -> None:
     harness = Harness(loss=0.3)
     harness.run(1.0)
     for number in range(40):
-        harness.clock.after(number * 0.1, harness.node.post, AgentLeft(node=f"n{number}"), f"n{number}")
+        harness.clock.after(
+            number * 0.1, harness.node.post, AgentLeft(node=f"n{number}"), f"n{number}"
+        )
     harness.clock.after(1.0, harness.broker.fail)
     harness.clock.after(2.5, harness.broker.recover)
     harness.run(30.0)
@@ -99,7 +103,9 @@ def test_heartbeats_stay_in_order_under_packet_loss() -> None:
     harness.run(3.0)
     harness.heartbeats.clear()
     for number in range(300):
-        harness.clock.after(number * 0.001, harness.node.send_heartbeat, NodeHeartbeat(node="x", view=number))
+        harness.clock.after(
+            number * 0.001, harness.node.send_heartbeat, NodeHeartbeat(node="x", view=number)
+        )
     harness.run(10.0)
     assert [heartbeat.view for heartbeat in harness.heartbeats] == list(range(300))  # type: ignore[attr-defined]
 

@@ -54,7 +54,9 @@ def test_crash_of_quarter_of_nodes_causes_one_membership_change(how: str) -> Non
 )
 @pytest.mark.slow
 def test_nonfatal_fault_evicts_no_worker(line: str) -> None:
-    """Packet loss, slow nodes, clock jumps and control plane outages must not be mistaken for worker failures."""
+    """Packet loss, slow nodes, clock jumps and control plane outages must not be mistaken for
+    worker failures.
+    """
     outcome = run_scenario(f"nodes 30\n{line}\nat 30 loss 1%")
     assert len(worlds(outcome)) == 1
 
@@ -69,12 +71,21 @@ def test_partition_causes_one_change_and_nodes_rejoin_after_it_heals(share: str)
 
 
 @pytest.mark.parametrize(
-    "fault", ["crash 3 power", "freeze 2 for 5", "wall 2 in for 8", "part 30% for 8", "restart 2 killed for 1"]
+    "fault",
+    [
+        "crash 3 power",
+        "freeze 2 for 5",
+        "wall 2 in for 8",
+        "part 30% for 8",
+        "restart 2 killed for 1",
+    ],
 )
 @pytest.mark.parametrize("outage", [5, 60])
 @pytest.mark.slow
 def test_invariants_hold_when_broker_fails_during_fault(fault: str, outage: int) -> None:
-    """After a broker outage, the service evicts the workers that failed during the outage and no others."""
+    """After a broker outage, the service evicts the workers that failed during the outage and no
+    others.
+    """
     run_scenario(f"nodes 24\nat 4 {fault}\nat 4.5 outage for {outage}")
 
 
@@ -88,7 +99,9 @@ def test_invariants_hold_when_node_reboots_with_different_wall_clock(jump: str, 
 @pytest.mark.slow
 def test_standby_service_takes_over_during_eviction() -> None:
     for moment in (1.0, 1.2, 1.35, 1.45, 1.5):
-        outcome = run_scenario(f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3")
+        outcome = run_scenario(
+            f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3"
+        )
         assert len(worlds(outcome)) == 2
 
 
@@ -132,7 +145,9 @@ def test_flapping_node_is_quarantined_and_later_admitted() -> None:
 def suspicions(preset: Preset) -> int:
     cluster = Cluster(nodes=40, seed=SEED, preset=preset)
     suspected: list[str] = []
-    cluster.watchers.append(lambda _node, event: suspected.append(event.name) if event.what == "suspected" else None)
+    cluster.watchers.append(
+        lambda _node, event: suspected.append(event.name) if event.what == "suspected" else None
+    )
     cluster.start()
     cluster.starve(cluster.draw(4), None)
     cluster.run(20.0)
@@ -141,7 +156,10 @@ def suspicions(preset: Preset) -> int:
 
 @pytest.mark.slow
 def test_ack_grace_period_reduces_suspicions_of_slow_nodes() -> None:
-    """A late probe reply still counts. Otherwise, slow nodes would cause an endless stream of suspicion updates."""
+    """A late probe reply still counts.
+
+    Otherwise, slow nodes would cause an endless stream of suspicion updates.
+    """
     assert 4 * suspicions(TRAIN) < suspicions(dataclasses.replace(TRAIN, ack_grace=0.0))
 
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from reknit.cli.status_lines import summary_lines
-from reknit.events import JobRestartRequested, JobScaled, TargetsSet, UsableSizes, UsableSizesReported
+from reknit.events import (
+    JobRestartRequested,
+    JobScaled,
+    TargetsSet,
+    UsableSizes,
+    UsableSizesReported,
+)
 from reknit.job.status import requests
 from reknit.job.status.json_report import report
 from reknit.services.membership.state import MembershipState
@@ -50,7 +56,9 @@ def test_steady_arrivals_postpone_growth_only_for_a_limited_time() -> None:
 
 
 @pytest.mark.parametrize("uses_state", [True, False])
-def test_job_trains_for_a_multiple_of_its_restart_time_before_it_grows_again(uses_state: bool) -> None:
+def test_job_trains_for_a_multiple_of_its_restart_time_before_it_grows_again(
+    uses_state: bool,
+) -> None:
     job = grown_job(uses_state=uses_state)
     job.join("d")
     job.run(20)
@@ -84,8 +92,12 @@ def test_earlier_scale_command_does_not_exempt_a_later_node() -> None:
     assert "d" in job.service.events(TargetsSet)[-1].targets
 
 
-@pytest.mark.parametrize(("lost", "min_nodes", "layout"), [("b", 1, "cd"), ("c", 2, "bd"), ("c", 1, "bd")])
-def test_spare_replaces_a_lost_node_during_the_backoff(lost: str, min_nodes: int, layout: str) -> None:
+@pytest.mark.parametrize(
+    ("lost", "min_nodes", "layout"), [("b", 1, "cd"), ("c", 2, "bd"), ("c", 1, "bd")]
+)
+def test_spare_replaces_a_lost_node_during_the_backoff(
+    lost: str, min_nodes: int, layout: str
+) -> None:
     job = ElasticJob("abcd", min_nodes=min_nodes, max_nodes=2)
     for node in ("a", lost):
         job.run(15)
@@ -128,13 +140,21 @@ def test_growth_that_the_ranks_keep_rejecting_becomes_rare() -> None:
     job = grown_job()
     for _ in range(800):
         if job.world is not None and len(job.world.members) == 3:
-            job.service.publish(UsableSizesReported("r", job.world.generation, "state", UsableSizes((2,), "a reason")))
+            job.service.publish(
+                UsableSizesReported(
+                    "r", job.world.generation, "state", UsableSizes((2,), "a reason")
+                )
+            )
         job.run(1)
     assert job.sizes.count(3) == 4
 
 
-def training_share(up: int, down: int, *, new_names: bool, is_reported: bool, seconds: int, **options: object) -> float:
-    """Return the fraction of its time for which a job trains, while a third node keeps joining and leaving."""
+def training_share(
+    up: int, down: int, *, new_names: bool, is_reported: bool, seconds: int, **options: object
+) -> float:
+    """Return the fraction of its time for which a job trains, while a third node keeps joining and
+    leaving.
+    """
     job = ElasticJob("ab", max_nodes=3, max_restarts=10_000, **options)
     job.run(5)
     cycles = seconds // (up + down)

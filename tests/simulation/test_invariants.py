@@ -25,19 +25,28 @@ Mutation = Callable[[MembershipState, Publication], Publication | None]
 
 
 def violated_rules(
-    scenario: Scenario, reducer: Callable[[MembershipState, ReducerInput], Decision[MembershipState]]
+    scenario: Scenario,
+    reducer: Callable[[MembershipState, ReducerInput], Decision[MembershipState]],
 ) -> set[str]:
     return {violation.rule for violation in play(scenario, 1, reducer=reducer).violations}
 
 
-def mutated_reducer(mutation: Mutation) -> Callable[[MembershipState, ReducerInput], Decision[MembershipState]]:
-    """Wrap the real reducer so that `mutation` is applied to every membership change after the first."""
+def mutated_reducer(
+    mutation: Mutation,
+) -> Callable[[MembershipState, ReducerInput], Decision[MembershipState]]:
+    """Wrap the real reducer so that `mutation` is applied to every membership change after the
+    first.
+    """
 
     def reducer(view: MembershipState, message: ReducerInput) -> Decision[MembershipState]:
         decision = decide(view, message)
         outs = []
         for out in decision.out:
-            wrong = mutation(view, out) if isinstance(out.event, WorldChanged) and view.log_state.generation else out
+            wrong = (
+                mutation(view, out)
+                if isinstance(out.event, WorldChanged) and view.log_state.generation
+                else out
+            )
             outs += [wrong] if wrong is not None else []
         return dataclasses.replace(decision, out=tuple(outs))
 
@@ -62,7 +71,12 @@ def test_checker_detects_eviction_of_healthy_node() -> None:
     def reducer(view: MembershipState, message: ReducerInput) -> Decision[MembershipState]:
         decision = decide(view, message)
         world = view.log_state.world
-        if not isinstance(message.event, Tick) or message.now < 4.0 or world is None or world.generation != 1:
+        if (
+            not isinstance(message.event, Tick)
+            or message.now < 4.0
+            or world is None
+            or world.generation != 1
+        ):
             return decision
         without = msgspec.structs.replace(
             world,
@@ -83,7 +97,9 @@ def test_checker_detects_eviction_of_healthy_node() -> None:
 
 
 def test_checker_detects_dead_worker_that_is_not_evicted() -> None:
-    assert violated_rules(CRASH, mutated_reducer(lambda _view, _out: None)) == {"every crash is evicted"}
+    assert violated_rules(CRASH, mutated_reducer(lambda _view, _out: None)) == {
+        "every crash is evicted"
+    }
 
 
 def test_checker_detects_gap_in_generations() -> None:
@@ -95,7 +111,9 @@ def test_checker_detects_gap_in_generations() -> None:
 
 
 def test_checker_detects_missing_removed_list() -> None:
-    assert "difference" in violated_rules(CRASH, mutated_reducer(lambda _view, out: changed(out, removed=())))
+    assert "difference" in violated_rules(
+        CRASH, mutated_reducer(lambda _view, out: changed(out, removed=()))
+    )
 
 
 def test_checker_detects_duplicate_member() -> None:
@@ -115,16 +133,26 @@ def test_checker_detects_readmitted_dead_worker() -> None:
     cluster.crash(cluster.draw(1), "power")
     cluster.run(4.0)
     assert not invariants.violations
-    again = msgspec.structs.replace(first, generation=3, removed=(), added=cluster.worlds[-1][1].removed)
+    again = msgspec.structs.replace(
+        first, generation=3, removed=(), added=cluster.worlds[-1][1].removed
+    )
     cluster.broker.append(again, "again", None)
     assert [v.rule for v in invariants.violations] == ["dead workers stay out"]
 
 
 @pytest.mark.slow
-def test_checker_detects_stale_gossip_update_overwriting_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If any gossip update can overwrite any other, a node is declared dead even after refuting the suspicion."""
-    monkeypatch.setattr(members, "newer", lambda update, than: than is None or update.rank != than.rank)
-    outcome = play(Scenario.parse("nodes 16\nat 0 loss 5%\nat 0 starve 20% for 30\nat 3 mute 2 for 12"), 3)
+def test_checker_detects_stale_gossip_update_overwriting_newer_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If any gossip update can overwrite any other, a node is declared dead even after refuting the
+    suspicion.
+    """
+    monkeypatch.setattr(
+        members, "newer", lambda update, than: than is None or update.rank != than.rank
+    )
+    outcome = play(
+        Scenario.parse("nodes 16\nat 0 loss 5%\nat 0 starve 20% for 30\nat 3 mute 2 for 12"), 3
+    )
     assert "views are monotonic" in {v.rule for v in outcome.violations}
 
 
@@ -168,7 +196,9 @@ def test_checker_detects_services_with_different_log_state() -> None:
     invariants.order()
     assert not invariants.violations
     hub = cluster.hubs[1]
-    hub.view = dataclasses.replace(hub.view, log_state=dataclasses.replace(hub.view.log_state, restarts=7))
+    hub.view = dataclasses.replace(
+        hub.view, log_state=dataclasses.replace(hub.view.log_state, restarts=7)
+    )
     invariants.order()
     assert [v.rule for v in invariants.violations] == ["services agree"]
 

@@ -1,9 +1,10 @@
 """Randomized tests that local ring repair never produces two concurrent rings (split brain).
 
-The tests run the workers' real protocol code against an adversarial event log and network. The log may publish any
-membership at any time, even one that includes dead workers or omits live ones. Each membership change and death
-notification reaches each worker after an arbitrary delay or never, which covers all partitions and outages. Workers die
-and restart with the same name and PID. A lost log continues from the latest generation that any worker has received.
+The tests run the workers' real protocol code against an adversarial event log and network. The log
+may publish any membership at any time, even one that includes dead workers or omits live ones. Each
+membership change and death notification reaches each worker after an arbitrary delay or never,
+which covers all partitions and outages. Workers die and restart with the same name and PID. A lost
+log continues from the latest generation that any worker has received.
 
 Set `REKNIT_HISTORIES=100000` to run more histories.
 """
@@ -35,15 +36,19 @@ NAMES = "abcde"
 class History:
     """A random sequence of failures and membership changes among five single-worker nodes.
 
-    With `majority`, the workers follow an unsafe rule: a majority treats the unresponsive minority as dead.
+    With `majority`, the workers follow an unsafe rule: a majority treats the unresponsive minority
+    as dead.
     """
 
-    def __init__(self, seed: int, *, majority: bool = False, name: Callable[..., str] = name_in_ring) -> None:
+    def __init__(
+        self, seed: int, *, majority: bool = False, name: Callable[..., str] = name_in_ring
+    ) -> None:
         self.rng, self.majority, self.name = random.Random(seed), majority, name
         self.incarnations = itertools.count(1)
         self.living: dict[Member, RingProtocol] = {}
         self.serves: dict[Member, WorldChanged] = {}
-        self.known = {worker: self.start(worker) for worker in NAMES}  # The members as recorded in the event log.
+        # The members as recorded in the event log.
+        self.known = {worker: self.start(worker) for worker in NAMES}
         self.log: list[WorldChanged] = []
         self.deaths: list[ConfirmedExit] = []
         self.latest_received = self.repaired = 0
@@ -78,14 +83,20 @@ class History:
 
     def kill(self) -> None:
         member = self.random_subset()[0]
-        self.deaths.append(ConfirmedExit(member.worker, member.pid, self.living.pop(member).membership.generation))
+        self.deaths.append(
+            ConfirmedExit(member.worker, member.pid, self.living.pop(member).membership.generation)
+        )
         self.serves.pop(member, None)
         self.start(member.worker)
 
     def deliver_deaths(self) -> None:
         side, deaths = self.random_subset(), self.rng.sample(self.deaths, min(len(self.deaths), 2))
         if self.majority and (world := self.serves.get(side[0])) is not None:
-            silent = [ConfirmedExit(m.worker, m.pid, world.generation) for m in world.members if m not in side]
+            silent = [
+                ConfirmedExit(m.worker, m.pid, world.generation)
+                for m in world.members
+                if m not in side
+            ]
             deaths = silent if 2 * len(silent) < len(world.members) else []
         for member in side:
             self.living[member].handle(ev.DeathsReported(tuple(deaths)), 0)
@@ -105,14 +116,21 @@ class History:
                     self.serves[member] = state.membership.world
 
     def ring_of(self, member: Member) -> tuple[Member, ...]:
-        return tuple(m for m in self.serves[member].members if m.worker not in self.living[member].membership.bypassed)
+        return tuple(
+            m
+            for m in self.serves[member].members
+            if m.worker not in self.living[member].membership.bypassed
+        )
 
     def links(self) -> Iterator[tuple[Member, Member]]:
         """Yield each pair of workers whose ring connection was accepted by the receiving worker."""
         for member in self.serves:
             ring, mine = self.ring_of(member), self.living[member]
             to = ring[(ring.index(member) + 1) % len(ring)]
-            if to in self.serves and (theirs := self.living[to]).membership.generation == mine.membership.generation:
+            if (
+                to in self.serves
+                and (theirs := self.living[to]).membership.generation == mine.membership.generation
+            ):
                 expected = self.ring_of(to)[self.ring_of(to).index(to) - 1]
                 if self.name(expected.worker, theirs.membership.bypassed) == self.name(
                     member.worker, mine.membership.bypassed
@@ -122,10 +140,14 @@ class History:
     def check(self) -> dict[tuple[Member, ...], WorldChanged]:
         """Return the rings that can commit a step now."""
         links = dict(self.links())
-        assert all(self.ring_of(a) == self.ring_of(b) for a, b in links.items()), "neighbors in different rings"
-        rings = {self.ring_of(m): self.serves[m] for m in links if set(self.ring_of(m)) <= links.keys()}
-        # Disjoint memberships after a log loss are allowed here. The sample ledger fences them, with or without ring
-        # repair.
+        assert all(self.ring_of(a) == self.ring_of(b) for a, b in links.items()), (
+            "neighbors in different rings"
+        )
+        rings = {
+            self.ring_of(m): self.serves[m] for m in links if set(self.ring_of(m)) <= links.keys()
+        }
+        # Disjoint memberships after a log loss are allowed here. The sample ledger fences them,
+        # with or without ring repair.
         for one, other in itertools.combinations(rings.values(), 2):
             assert not set(one.members) & set(other.members), "two rings"
         self.repaired += any(ring != world.members for ring, world in rings.items())
@@ -153,7 +175,12 @@ def test_only_one_ring_exists_and_survivors_continue_once_notified() -> None:
         repaired += bool(history.repaired)
         all_members = tuple(history.living)
         for state in history.living.values():
-            state.handle(ev.MembershipChanged(WorldChanged(len(history.log) + 1, "r", "running", all_members)), 0)
+            state.handle(
+                ev.MembershipChanged(
+                    WorldChanged(len(history.log) + 1, "r", "running", all_members)
+                ),
+                0,
+            )
         history.link(list(all_members))
         for move in (history.kill, history.deliver_deaths, history.link) * 3:
             move()
@@ -174,10 +201,14 @@ def test_majority_rule_would_cause_split_brain() -> None:
         play_all(majority=True)
 
 
-def test_deaths_not_fenced_by_generation_would_cause_split_brain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deaths_not_fenced_by_generation_would_cause_split_brain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def unfenced(world: WorldChanged, deaths: set[ConfirmedExit], least: int) -> tuple[str, ...]:
         ended = {m.worker for m in world.members if m not in history.living}
-        moved = [dataclasses.replace(d, generation=world.generation) for d in deaths if d.worker in ended]
+        moved = [
+            dataclasses.replace(d, generation=world.generation) for d in deaths if d.worker in ended
+        ]
         return bypassed_members(world, moved, least)
 
     monkeypatch.setattr(membership, "bypassed_members", unfenced)

@@ -1,4 +1,6 @@
-"""Randomized tests in which nodes join, leave and are killed around the last step of a run or a stop request."""
+"""Randomized tests in which nodes join, leave and are killed around the last step of a run or a
+stop request.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,16 @@ from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 80
-"""Default number of histories. REKNIT_HISTORIES overrides it, and REKNIT_SEED sets the first seed."""
+"""Default number of histories.
+
+REKNIT_HISTORIES overrides it, and REKNIT_SEED sets the first seed.
+"""
 
 
 def wait(job: Job, condition: Callable[[], bool], seconds: float) -> bool:
-    """Advance time until `condition` is true, and return False if that takes longer than `seconds`."""
+    """Advance time until `condition` is true, and return False if that takes longer than
+    `seconds`.
+    """
     until = job.now + seconds
     while not condition() and job.now < until:
         job.run(0.05)
@@ -35,7 +42,9 @@ def disrupt(job: Job, rng: random.Random, nodes: str) -> bool:
     for node in rng.sample(nodes, len(nodes)):
         at = rng.uniform(0.0, spread)
         fate = (
-            rng.choice(["terminated", "killed", "terminated twice", "killed and restarted", "nothing"])
+            rng.choice(
+                ["terminated", "killed", "terminated twice", "killed and restarted", "nothing"]
+            )
             if how == "mixed"
             else how
         )
@@ -56,12 +65,20 @@ def disrupt(job: Job, rng: random.Random, nodes: str) -> bool:
 
 
 def play(seed: int) -> Job:
-    """Simulate a scheduler that starts and preempts nodes until the run completes, and then starts late nodes."""
+    """Simulate a scheduler that starts and preempts nodes until the run completes, and then starts
+    late nodes.
+    """
     rng = random.Random(seed)
     least, most = rng.choice([(1, 1), (1, 3), (2, 2), (2, 4), (3, 3)])
     nodes = "abcd"[:most]
     identity = rng.choice(["", "uid-7"])
-    job = Job(rng, (least, most), epochs=rng.choice([3, 12]), identity=identity, every=rng.choice([0, 0, 7]))
+    job = Job(
+        rng,
+        (least, most),
+        epochs=rng.choice([3, 12]),
+        identity=identity,
+        every=rng.choice([0, 0, 7]),
+    )
 
     def completed() -> bool:
         return job.end is not None and job.end.outcome == "completed"
@@ -91,7 +108,9 @@ def play(seed: int) -> Job:
             job.later(0.1 * place, lambda node=node: job.launch(node))
         job.run(1.0)
         assert job.late == [*nodes, "z"], "a late node did not exit immediately"
-        assert len([e for _, e, _ in job.log if isinstance(e, JobSubmitted)]) == runs, "a late node started a new run"
+        assert len([e for _, e, _ in job.log if isinstance(e, JobSubmitted)]) == runs, (
+            "a late node started a new run"
+        )
     return job
 
 
@@ -111,9 +130,13 @@ def violations(seed: int) -> list[str]:
 @pytest.mark.timeout(3600)
 @pytest.mark.slow
 def test_run_completes_under_random_signals_kills_and_joins() -> None:
-    """A run ID starts only one run, reported checkpoints are never lost, and a graceful exit saves all steps."""
+    """A run ID starts only one run, reported checkpoints are never lost, and a graceful exit saves
+    all steps.
+    """
     found = {seed: what for seed in seeds() if (what := violations(seed))}
-    assert not found, "\n".join(f"REKNIT_SEED={seed}: {'; '.join(what)}" for seed, what in found.items())
+    assert not found, "\n".join(
+        f"REKNIT_SEED={seed}: {'; '.join(what)}" for seed, what in found.items()
+    )
 
 
 def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,12 +161,22 @@ def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def restore_oldest_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Job, "_restorable", lambda self: min((step for _, _, step in self.disk), default=-1))
+    monkeypatch.setattr(
+        Job, "_restorable", lambda self: min((step for _, _, step in self.disk), default=-1)
+    )
 
 
 @pytest.mark.parametrize(
-    "bug", [ignore_dead_writers, skip_final_checkpoint, start_new_run_for_late_node, restore_oldest_checkpoint]
+    "bug",
+    [
+        ignore_dead_writers,
+        skip_final_checkpoint,
+        start_new_run_for_late_node,
+        restore_oldest_checkpoint,
+    ],
 )
-def test_injected_bug_is_detected(bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_bug_is_detected(
+    bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     bug(monkeypatch)
     assert any(violations(seed) for seed in range(200))

@@ -1,4 +1,6 @@
-"""Seeded histories of jobs that lose their event log, are partitioned, and compete for their checkpoints."""
+"""Seeded histories of jobs that lose their event log, are partitioned, and compete for their
+checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ def lose_log_twice() -> History:
     return history.finish()
 
 
-def test_run_completes_when_an_outdated_survivor_reconnects_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_completes_when_an_outdated_survivor_reconnects_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert [node.code for node in lose_log_twice().nodes] == [0, 0]
     monkeypatch.setattr(terms, "registration", lambda _record, _spec: "now")
     with pytest.raises(Violation, match="without a competitor"):

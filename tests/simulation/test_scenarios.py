@@ -12,7 +12,10 @@ from support.simulation.fault_spec import FAULT_TYPES
 from support.simulation.scenario import Outcome, Scenario, draw, play
 
 FEW = (1, 4, 13, 24, 37)
-"""Default seeds. Together they cover partitions, broker outages, starved nodes, a failover and a flapping link."""
+"""Default seeds.
+
+Together they cover partitions, broker outages, starved nodes, a failover and a flapping link.
+"""
 
 
 def failure_message(scenario: Scenario, seed: int, outcome: Outcome) -> str:
@@ -47,8 +50,13 @@ def test_simulation_is_determined_by_seed() -> None:
 
 @pytest.mark.slow
 def test_simulation_is_independent_of_python_hash_seed() -> None:
-    """The iteration order of string sets differs between processes and must not affect the simulation."""
-    program = "from support.simulation.scenario import draw, play; print(play(draw(4, nodes=20), 4).digest)"
+    """The iteration order of string sets differs between processes and must not affect the
+    simulation.
+    """
+    program = (
+        "from support.simulation.scenario import draw, play; print(play(draw(4, nodes=20), "
+        "4).digest)"
+    )
     command = [sys.executable, "-c", program]
     printed = [
         subprocess.run(
@@ -76,4 +84,6 @@ def test_random_scenarios_cover_every_fault_type() -> None:
     drawn = {fault.kind for seed in range(300) for fault in draw(seed).faults}
     assert drawn == set(FAULT_TYPES)
     assert any(draw(seed).storm for seed in range(50))
-    assert any(fault.seconds == 60.0 for seed in range(100) for fault in draw(seed, long=True).faults)
+    assert any(
+        fault.seconds == 60.0 for seed in range(100) for fault in draw(seed, long=True).faults
+    )

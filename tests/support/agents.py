@@ -1,4 +1,6 @@
-"""Runs a real agent against a real broker, and kills the agent and its descendants after the test."""
+"""Runs a real agent against a real broker, and kills the agent and its descendants after the
+test.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +40,22 @@ PRELOAD = "REKNIT_PRELOAD_MODULES"
 PRELOAD_DIRECTORY = Path(__file__).with_name("agent_preload")
 
 
-def until(condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01) -> E:
+def until(
+    condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01
+) -> E:
     """Poll until the condition returns a truthy value, and return that value.
 
     The wait fails as soon as all programs in the background have exited.
     """
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        outcomes = background.outcomes_if_all_exited()  # The condition must see everything that they did.
+        # The condition must see everything that they did.
+        outcomes = background.outcomes_if_all_exited()
         if value := condition():
             return value
-        assert not outcomes, "\n".join([f"all programs exited while the test was waiting for: {what}", *outcomes])
+        assert not outcomes, "\n".join(
+            [f"all programs exited while the test was waiting for: {what}", *outcomes]
+        )
         time.sleep(every)
     raise AssertionError(f"timed out after {seconds:g} s waiting for: {what}")
 
@@ -88,14 +95,17 @@ class AgentUnderTest:
         self._bus: BusThread | None = None
 
     def start(self, env: dict[str, str] | None = None, stdout: int | None = None) -> AgentUnderTest:
-        # Most test scripts do not need torch, and the agent starts three times faster without preloading it.
+        # Most test scripts do not need torch, and the agent starts three times faster without
+        # preloading it.
         env = (
             os.environ
             | {AGENT: to_env(self.context), PRELOAD: "reknit.worker.ring.training.process_main"}
             | (env or {})
         )
         env[PRELOAD] += ",counts_as_joined"
-        env["PYTHONPATH"] = os.pathsep.join(filter(None, (env.get("PYTHONPATH"), str(PRELOAD_DIRECTORY))))
+        env["PYTHONPATH"] = os.pathsep.join(
+            filter(None, (env.get("PYTHONPATH"), str(PRELOAD_DIRECTORY)))
+        )
         self.process = subprocess.Popen(
             [sys.executable, "-P", "-m", "reknit.worker.agent"],
             env=env,
@@ -141,7 +151,9 @@ class AgentUnderTest:
             code = None if self.process is None else self.process.poll()
             value = condition()
             # After a kill, another process still reports the agent's death.
-            assert value or code is None or code < 0, f"the agent exited with code {code} before {what}"
+            assert value or code is None or code < 0, (
+                f"the agent exited with code {code} before {what}"
+            )
             return value
 
         try:
@@ -178,7 +190,8 @@ class AgentUnderTest:
         return [r.event for r in found if isinstance(r.event, kind)]
 
     def _backlog(self) -> list[Received]:
-        # An empty result means that the broker is down, because the event log always contains the submission.
+        # An empty result means that the broker is down, because the event log always contains the
+        # submission.
         with contextlib.suppress(ControlPlaneUnreachable):
             return self.bus.call(lambda bus: bus.backlog(job=self.job), timeout=TIMEOUT)
         return []
@@ -186,14 +199,18 @@ class AgentUnderTest:
     def event(self, kind: type[E], number: int = 1, seconds: float = TIMEOUT) -> E:
         """Wait until `number` events of the given type exist, and return the last of them."""
         return self._until(
-            lambda: (self.events(kind) + [None] * number)[number - 1], f"{number} {kind.__name__}", seconds
+            lambda: (self.events(kind) + [None] * number)[number - 1],
+            f"{number} {kind.__name__}",
+            seconds,
         )
 
     def started(self, number: int = 1) -> WorkerStarted:
         return self.event(WorkerStarted, number)
 
     def register(self, started: WorkerStarted) -> Member:
-        """Publish the registration that a worker sends once it is ready, and return the worker as a member."""
+        """Publish the registration that a worker sends once it is ready, and return the worker as a
+        member.
+        """
         self.publish(
             WorkerRegistered(
                 worker=started.worker,
@@ -229,9 +246,13 @@ class AgentUnderTest:
             )
         )
 
-    def finished(self, outcome: Literal["completed", "failed", "stopped"], reason: str = "", root: str = "") -> None:
+    def finished(
+        self, outcome: Literal["completed", "failed", "stopped"], reason: str = "", root: str = ""
+    ) -> None:
         """Publish the event that finishes the run."""
-        self.publish(JobFinished(run=self.context.run, outcome=outcome, reason=reason, root_worker=root))
+        self.publish(
+            JobFinished(run=self.context.run, outcome=outcome, reason=reason, root_worker=root)
+        )
 
     def end(self) -> None:
         """Kill the agent and all descendants that have been observed."""
@@ -242,7 +263,8 @@ class AgentUnderTest:
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        # Let the subreaper clean up first. Only it can kill processes that were forked after the last scan.
+        # Let the subreaper clean up first. Only it can kill processes that were forked after the
+        # last scan.
         give_up = time.monotonic() + 5.0
         while any(map(alive, self._seen)) and time.monotonic() < give_up:
             time.sleep(0.01)
@@ -253,7 +275,9 @@ class AgentUnderTest:
 
 
 @contextlib.contextmanager
-def agent(endpoint: Endpoint, directory: Path, source: str, **fields: object) -> Iterator[AgentUnderTest]:
+def agent(
+    endpoint: Endpoint, directory: Path, source: str, **fields: object
+) -> Iterator[AgentUnderTest]:
     """Yield an agent that has not been started, and kill it on exit."""
     instance = AgentUnderTest(endpoint, directory, source, **fields)
     try:

@@ -1,4 +1,7 @@
-"""Datasets and samplers that draw from the global generators. Worker processes of any start method can import them."""
+"""Datasets and samplers that draw from the global generators.
+
+Worker processes of any start method can import them.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ class Augmented(Dataset):
         info = get_worker_info()
         assert info is not None
         assert info.dataset is self
-        noise = torch.tensor([torch.rand(()), np.random.standard_normal(), random.gauss(), self.offset])
+        noise = torch.tensor(
+            [torch.rand(()), np.random.standard_normal(), random.gauss(), self.offset]
+        )
         return Sample(int(index), noise, info.id, info.seed)
 
 
@@ -58,7 +63,9 @@ class LazyBatches:
 
 
 class EagerSampler:
-    """Draws its order as soon as `iter()` is called, which a loader does twice when it starts workers."""
+    """Draws its order as soon as `iter()` is called, which a loader does twice when it starts
+    workers.
+    """
 
     def __iter__(self) -> Iterator[int]:
         return iter(torch.randperm(22).tolist())

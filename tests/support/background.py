@@ -1,4 +1,6 @@
-"""Tracks the programs that tests run in the background, so that a wait fails when nothing is left to fulfill it."""
+"""Tracks the programs that tests run in the background, so that a wait fails when nothing is left
+to fulfill it.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +8,15 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 Outcome = Callable[[], str | None]
-"""Returns a program's exit code and output, or None while the program or one of its descendants is running."""
+"""Returns a program's exit code and output, or None while the program or one of its descendants is
+running.
+"""
 
 unawaited: set[Outcome] = set()
-"""The programs whose exit no test has awaited. A program is removed when its test or fixture cleans up."""
+"""The programs whose exit no test has awaited.
+
+A program is removed when its test or fixture cleans up.
+"""
 
 
 @contextlib.contextmanager

@@ -17,7 +17,9 @@ DEADLINE = 30.0
 """Default timeout in seconds. It only detects hangs, so it is generous."""
 
 
-async def until(condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
+async def until(
+    condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE
+) -> None:
     """Wait until `condition()` is truthy, and fail after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while not condition():
@@ -25,7 +27,9 @@ async def until(condition: Callable[[], object], what: str = "it", timeout: floa
         await asyncio.sleep(0.005)
 
 
-def wait_until(condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE) -> None:
+def wait_until(
+    condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE
+) -> None:
     """Block until `condition()` is truthy, and fail after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while not condition():
@@ -44,7 +48,9 @@ def numbers(received: list[Received]) -> list[int]:
 
 
 @contextlib.asynccontextmanager
-async def joined(endpoint: Endpoint, source: str = "test", timeout: float = 10.0) -> AsyncIterator[Bus]:
+async def joined(
+    endpoint: Endpoint, source: str = "test", timeout: float = 10.0
+) -> AsyncIterator[Bus]:
     """Yield a connected bus, and close it on exit."""
     bus = await Bus.connect(endpoint, source=source, timeout=timeout)
     try:
@@ -68,4 +74,13 @@ class PlainServer(Broker):
         return json.dumps(config)
 
 
-__all__ = ["Broker", "PlainServer", "binary", "joined", "numbered", "numbers", "until", "wait_until"]
+__all__ = [
+    "Broker",
+    "PlainServer",
+    "binary",
+    "joined",
+    "numbered",
+    "numbers",
+    "until",
+    "wait_until",
+]

@@ -1,7 +1,8 @@
 """Realistic training cases that run both with reknit (`train`) and with plain PyTorch (plain.py).
 
-A case defines the `objects` to track, `inner` for each micro-batch, and `after` for each step. `train` records hashes
-after every step, so that a test can report the first step at which two runs differ.
+A case defines the `objects` to track, `inner` for each micro-batch, and `after` for each step.
+`train` records hashes after every step, so that a test can report the first step at which two runs
+differ.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ def _data(samples: int = 100, width: int = 8) -> TensorDataset:
 
 
 class _Trunk(nn.Module):
-    """A model with tied, frozen and unused parameters, batch norm, and two heads. Each micro-batch uses one head."""
+    """A model with tied, frozen and unused parameters, batch norm, and two heads.
+
+    Each micro-batch uses one head.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,20 +98,28 @@ class _Average:
 
 
 class Many(Case):
-    """A case with two optimizers, three schedulers, two weight averages and two backward passes per micro-batch."""
+    """A case with two optimizers, three schedulers, two weight averages and two backward passes per
+    micro-batch.
+    """
 
     def __init__(self) -> None:
         self.dataset = _data()
         self.model = _Trunk()
         heads = list(self.model.heads.parameters())
-        trunk = [p for n, p in self.model.named_parameters() if not n.startswith("heads") and p.requires_grad]
+        trunk = [
+            p
+            for n, p in self.model.named_parameters()
+            if not n.startswith("heads") and p.requires_grad
+        ]
         self.sgd = torch.optim.SGD(trunk, lr=0.1, momentum=0.9, weight_decay=0.01)
         groups = [{"params": heads[:2], "lr": 0.01}, {"params": heads[2:], "weight_decay": 0.5}]
         self.adamw = torch.optim.AdamW(groups, lr=0.02)
         self.cycle = lr_scheduler.OneCycleLR(self.sgd, max_lr=0.2, total_steps=40)
         self.cosine = lr_scheduler.CosineAnnealingLR(self.adamw, T_max=3)
         self.plateau = lr_scheduler.ReduceLROnPlateau(self.adamw, patience=1, factor=0.7)
-        self.average = AveragedModel(self.model, multi_avg_fn=get_ema_multi_avg_fn(0.8), use_buffers=True)
+        self.average = AveragedModel(
+            self.model, multi_avg_fn=get_ema_multi_avg_fn(0.8), use_buffers=True
+        )
         self.by_hand = _Average(self.model)
 
     def objects(self) -> dict[str, Any]:
@@ -176,14 +188,21 @@ class _Counter:
         self.seen, self.curve, self.best = 0, np.zeros(4), {"step": -1, "loss": float("inf")}
 
     def state_dict(self) -> dict[str, Any]:
-        return {"seen": self.seen, "curve": self.curve.copy(), "best": dict(self.best), "kind": ("counter", 1)}
+        return {
+            "seen": self.seen,
+            "curve": self.curve.copy(),
+            "best": dict(self.best),
+            "kind": ("counter", 1),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.seen, self.curve, self.best = state["seen"], state["curve"].copy(), dict(state["best"])
 
 
 class _Odd(nn.Module):
-    """A model with sparse, transposed, complex, bf16 and fp64 parameters, and buffers that `forward` reassigns."""
+    """A model with sparse, transposed, complex, bf16 and fp64 parameters, and buffers that
+    `forward` reassigns.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,7 +225,9 @@ class _Odd(nn.Module):
 
 
 class Odd(Case):
-    """A case with unusual parameters and buffers, a stateless optimizer and a custom stateful object."""
+    """A case with unusual parameters and buffers, a stateless optimizer and a custom stateful
+    object.
+    """
 
     micro = 3
 
@@ -239,7 +260,10 @@ class Odd(Case):
 
 
 class Skip(Case):
-    """A case that skips the backward pass of non-finite micro-batches. In one step, it skips all of them."""
+    """A case that skips the backward pass of non-finite micro-batches.
+
+    In one step, it skips all of them.
+    """
 
     def __init__(self) -> None:
         self.dataset = _data(60)
@@ -267,7 +291,9 @@ class Skip(Case):
 
 
 class Bad(Skip):
-    """A case that backpropagates non-finite losses, so that NaN reaches all workers and is reported."""
+    """A case that backpropagates non-finite losses, so that NaN reaches all workers and is
+    reported.
+    """
 
     def inner(self, step: Any, batch: Any) -> None:
         x, y = batch
@@ -279,7 +305,13 @@ class Bad(Skip):
             self.optimizer.step()
 
 
-CASES: dict[str, Callable[[], Case]] = {"many": Many, "amp": Amp, "odd": Odd, "skip": Skip, "bad": Bad}
+CASES: dict[str, Callable[[], Case]] = {
+    "many": Many,
+    "amp": Amp,
+    "odd": Odd,
+    "skip": Skip,
+    "bad": Bad,
+}
 
 
 def make(name: str, seed: int = 0) -> Case:
@@ -299,7 +331,9 @@ def sha(value: Any) -> str:
         if isinstance(value, torch.Tensor):
             plain = value.detach().contiguous()
             hasher.update(f"{value.dtype}{tuple(value.shape)}".encode())
-            hasher.update(plain.view(-1).view(torch.uint8).numpy().tobytes() if plain.numel() else b"")
+            hasher.update(
+                plain.view(-1).view(torch.uint8).numpy().tobytes() if plain.numel() else b""
+            )
         elif isinstance(value, np.ndarray):
             hasher.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
         elif isinstance(value, dict):
@@ -318,7 +352,10 @@ def sha(value: Any) -> str:
 
 
 def hashes(case: Case) -> dict[str, str]:
-    """Return a hash of each tracked object. For modules, also hash all buffers, including non-persistent ones."""
+    """Return a hash of each tracked object.
+
+    For modules, also hash all buffers, including non-persistent ones.
+    """
     found = {}
     for name, value in case.objects().items():
         found[name] = sha(value.state_dict())
@@ -331,7 +368,14 @@ def step_state(case: Case, step: Any) -> list[Any]:
     """Return the state after a step as plain values that survive a JSON round trip exactly."""
     loss = None if step.loss is None else float(step.loss).hex()
     metrics = {name: value.hex() for name, value in step.metrics.items()}
-    grads = sha([p.grad for m in case.objects().values() if isinstance(m, nn.Module) for p in m.parameters()])
+    grads = sha(
+        [
+            p.grad
+            for m in case.objects().values()
+            if isinstance(m, nn.Module)
+            for p in m.parameters()
+        ]
+    )
     return [hashes(case), loss, metrics, float(getattr(case, "norm", 0.0)).hex(), grads]
 
 
@@ -359,7 +403,12 @@ def train(
     trail = {}
     nonfinite = {}
     for step in ring.steps(
-        c.dataset, micro_batch=c.micro, slots=c.slots, block_size=block_size, epochs=epochs or c.epochs, seed=SEED
+        c.dataset,
+        micro_batch=c.micro,
+        slots=c.slots,
+        block_size=block_size,
+        epochs=epochs or c.epochs,
+        seed=SEED,
     ):
         for number, batch in enumerate(step):
             gate.hold_if_requested(step.index, number)

@@ -39,7 +39,9 @@ CHUNK = 4096
 
 
 class Model(torch.nn.Module):
-    """A model with about 20 kB of parameters and one buffer, all of whose values encode the step."""
+    """A model with about 20 kB of parameters and one buffer, all of whose values encode the
+    step.
+    """
 
     def __init__(self, step: int = 0) -> None:
         super().__init__()
@@ -54,14 +56,24 @@ class Model(torch.nn.Module):
         self.step.fill_(step)
 
     def encoded_step(self) -> int:
-        """Return the step that the state encodes. Fail if the state mixes values of several steps."""
+        """Return the step that the state encodes.
+
+        Fail if the state mixes values of several steps.
+        """
         step = int(self.step)
-        assert torch.equal(self.weight.detach(), torch.arange(5000) * 0.5 + step), f"torn state of step {step}"
+        assert torch.equal(self.weight.detach(), torch.arange(5000) * 0.5 + step), (
+            f"torn state of step {step}"
+        )
         return step
 
 
 def snapshot(
-    step: int, *, model: Model | None = None, tracked: Tracked | None = None, chain: int = 7, generation: int = 1
+    step: int,
+    *,
+    model: Model | None = None,
+    tracked: Tracked | None = None,
+    chain: int = 7,
+    generation: int = 1,
 ) -> Snapshot:
     """Return a snapshot of `tracked`, of `model`, or by default of a `Model` at the given step."""
     tracked = tracked or Tracked(model=model or Model(step))
@@ -80,23 +92,39 @@ def write_files(
     chunk_bytes: int = CHUNK,
     tracked: Tracked | None = None,
 ) -> Manifest:
-    """Write and upload all files of a checkpoint, divided among the workers, and return the manifest to commit."""
+    """Write and upload all files of a checkpoint, divided among the workers, and return the
+    manifest to commit.
+    """
     copied = snapshot(step, tracked=tracked)
     files: list[StoredFile] = []
-    for worker, part in assign(file_numbers(chunk_count(copied.layout.total, chunk_bytes)), workers).items():
+    for worker, part in assign(
+        file_numbers(chunk_count(copied.layout.total, chunk_bytes)), workers
+    ).items():
         writer = Writer(worker, job=JOB, checkpoint_dir=root, threads=1)
-        written = list(writer.write(directory_name(step, checkpoint), flat_files(copied, part, chunk_bytes), {}))
+        written = list(
+            writer.write(
+                directory_name(step, checkpoint), flat_files(copied, part, chunk_bytes), {}
+            )
+        )
         files += written
         if writer.uploads is not None:
             directory = writer.root / directory_name(step, checkpoint)
-            list(writer.uploads.send(directory, [stored.file for stored in written], lambda _seconds: False))
+            list(
+                writer.uploads.send(
+                    directory, [stored.file for stored in written], lambda _seconds: False
+                )
+            )
     index, *chunks = files
     return Manifest(checkpoint, 0, JOB, RUN, step, index, tuple(chunks), chain=copied.chain)
 
 
 def catalog_after(checkpoint: str, step: int) -> Catalog:
     """Return the catalog of the checkpoint service after a commit."""
-    return Catalog(committed=CheckpointCommitted(checkpoint=checkpoint, step=step, path="", bytes=0, seconds=0.0))
+    return Catalog(
+        committed=CheckpointCommitted(
+            checkpoint=checkpoint, step=step, path="", bytes=0, seconds=0.0
+        )
+    )
 
 
 class Saver(Committer):
@@ -105,11 +133,18 @@ class Saver(Committer):
     def __init__(self, name: str, root: Path | str, **settings: Any) -> None:
         self.events: list[Any] = []
         context = RunContext(
-            endpoint=Endpoint(url=""), job=JOB, run=RUN, node=name, checkpoint_dir=str(root), **settings
+            endpoint=Endpoint(url=""),
+            job=JOB,
+            run=RUN,
+            node=name,
+            checkpoint_dir=str(root),
+            **settings,
         )
         super().__init__(name, context, announce=self.events.append)
 
-    def save(self, step: int, writers: Sequence[str] = (), *, generation: int = 1, **fields: Any) -> PendingCheckpoint:
+    def save(
+        self, step: int, writers: Sequence[str] = (), *, generation: int = 1, **fields: Any
+    ) -> PendingCheckpoint:
         """Start a checkpoint, by default as its only writer."""
         writers = list(writers or [self.name])
         copied = snapshot(step)
@@ -144,12 +179,21 @@ def save(
     """Write and commit a checkpoint, and return its directory."""
     checkpoint = checkpoint or f"{run}-{step}"
     draft = write_files(root, step, checkpoint, workers, tracked=tracked)
-    number = max((item.manifest.number for item in list_manifests(root, JOB) if item.manifest), default=0) + 1
+    number = (
+        max(
+            (item.manifest.number for item in list_manifests(root, JOB) if item.manifest), default=0
+        )
+        + 1
+    )
     path = root / JOB / draft.directory
     write_manifest(path, msgspec.structs.replace(draft, number=number, run=run, parent=parent))
     return path
 
 
-def latest_verified(checkpoint_dir: Path, job: str, **which: Any) -> tuple[Manifest | None, tuple[str, ...]]:
-    """Return the latest valid checkpoint (or None), and the reasons why later checkpoints were skipped."""
+def latest_verified(
+    checkpoint_dir: Path, job: str, **which: Any
+) -> tuple[Manifest | None, tuple[str, ...]]:
+    """Return the latest valid checkpoint (or None), and the reasons why later checkpoints were
+    skipped.
+    """
     return read_latest(checkpoint_dir, job, verify, **which)

@@ -1,4 +1,6 @@
-"""Runs a real three-server NATS cluster on the loopback interface, using infra/nats/cluster.conf."""
+"""Runs a real three-server NATS cluster on the loopback interface, using
+infra/nats/cluster.conf.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,10 @@ CONFIG = Path(__file__).parents[2] / "infra" / "nats" / "cluster.conf"
 
 
 class Cluster:
-    """A NATS cluster. Use it as a context manager, which starts all servers and kills them on exit."""
+    """A NATS cluster.
+
+    Use it as a context manager, which starts all servers and kills them on exit.
+    """
 
     def __init__(self, directory: Path, size: int = 3, *, keys: bool = False) -> None:
         self._secure = directory / "secure" if keys else None
@@ -49,7 +54,10 @@ class Cluster:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self.stop()
 
@@ -77,9 +85,13 @@ class Cluster:
         text = CONFIG.read_text().replace("0.0.0.0:4222", f"127.0.0.1:{self._client[i]}")
         text = text.replace("0.0.0.0:6222", f"127.0.0.1:{self._route[i]}")
         text = text.replace("0.0.0.0:8222", f"127.0.0.1:{self._http[i]}")
-        config.write_text(text.partition("accounts {")[0] + "include security.conf\n" if self._secure else text)
+        config.write_text(
+            text.partition("accounts {")[0] + "include security.conf\n" if self._secure else text
+        )
         routes = {
-            f"REKNIT_NATS_ROUTE_{k}": f"nats-route://route:p-three@127.0.0.1:{self._route[(k - 1) % len(self._route)]}"
+            f"REKNIT_NATS_ROUTE_{k}": (
+                f"nats-route://route:p-three@127.0.0.1:{self._route[(k - 1) % len(self._route)]}"
+            )
             for k in (1, 2, 3)
         }
         env = os.environ | {
@@ -108,19 +120,28 @@ class Cluster:
         """Wait for the event log's stream, and return its name."""
 
         def logs(found: dict[str, Any]) -> set[str]:
-            return {name for name in found["streams"] or () if not name.startswith(("REKNIT-NEXT", "REKNIT-LEDGER"))}
+            return {
+                name
+                for name in found["streams"] or ()
+                if not name.startswith(("REKNIT-NEXT", "REKNIT-LEDGER"))
+            }
 
-        (name,) = logs(await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(logs(found))))
+        (name,) = logs(
+            await self._request_until("$JS.API.STREAM.NAMES", lambda found: bool(logs(found)))
+        )
         return str(name)
 
     async def info(self) -> dict[str, Any]:
         """Wait until the event log has a leader, and return the stream's info."""
         return await self._request_until(
-            f"$JS.API.STREAM.INFO.{await self.stream()}", lambda found: bool((found.get("cluster") or {}).get("leader"))
+            f"$JS.API.STREAM.INFO.{await self.stream()}",
+            lambda found: bool((found.get("cluster") or {}).get("leader")),
         )
 
     async def formed(self) -> int:
-        """Wait until all servers have joined the cluster, and return the index of the metadata leader."""
+        """Wait until all servers have joined the cluster, and return the index of the metadata
+        leader.
+        """
         async with asyncio.timeout(60.0):
             while True:
                 for i, name in enumerate(self.names):
@@ -136,7 +157,8 @@ class Cluster:
     async def wait_until_replicated(self) -> None:
         """Wait until the event log is up to date on all servers."""
         async with asyncio.timeout(60.0):
-            # Check each server directly, because the leader reports a dead replica as current for several seconds.
+            # Check each server directly, because the leader reports a dead replica as current for
+            # several seconds.
             for i in range(len(self.names)):
                 while True:
                     with contextlib.suppress(OSError):
@@ -144,7 +166,8 @@ class Cluster:
                         break
                     await asyncio.sleep(0.1)
         await self._request_until(
-            f"$JS.API.STREAM.INFO.{await self.stream()}", lambda found: self._all_current(found["cluster"])
+            f"$JS.API.STREAM.INFO.{await self.stream()}",
+            lambda found: self._all_current(found["cluster"]),
         )
 
     def monitored(self, i: int, page: str) -> Any:
@@ -154,7 +177,9 @@ class Cluster:
         ) as response:
             return json.load(response)
 
-    async def _request_until(self, subject: str, accept: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    async def _request_until(
+        self, subject: str, accept: Callable[[dict[str, Any]], bool]
+    ) -> dict[str, Any]:
         end = self.endpoint
         deadline = asyncio.get_running_loop().time() + 60.0
         while True:
@@ -164,7 +189,9 @@ class Cluster:
                     end.url, end.user, end.password, name="look", timeout=5.0, login=login
                 )
                 try:
-                    found: dict[str, Any] = json.loads((await connection.request(subject, timeout=2.0)).data)
+                    found: dict[str, Any] = json.loads(
+                        (await connection.request(subject, timeout=2.0)).data
+                    )
                     if "error" not in found and accept(found):
                         return found
                 finally:

@@ -1,7 +1,10 @@
-"""Kills a checkpoint writer at random times, and verifies the files that remain. Used by test_crash.
+"""Kills a checkpoint writer at random times, and verifies the files that remain.
 
-Run it as `python crash_writer.py ROOT ROUNDS SEED`. Each round forks this process, so torch is imported only once. The
-program prints one line of JSON on success, and a traceback if an assertion fails.
+Used by test_crash.
+
+Run it as `python crash_writer.py ROOT ROUNDS SEED`. Each round forks this process, so torch is
+imported only once. The program prints one line of JSON on success, and a traceback if an assertion
+fails.
 """
 
 from __future__ import annotations
@@ -29,19 +32,26 @@ KEEP = 2
 
 
 def write_forever(root: Path, step: int, pipe: int) -> None:
-    """Write and commit checkpoints until killed, acting as two workers and the checkpoint service."""
+    """Write and commit checkpoints until killed, acting as two workers and the checkpoint
+    service.
+    """
     first, second = Saver("a", root), Saver("b", root)
     while True:
         second.save(step, "ab")
         pending = first.reach(first.save(step, "ab"))
         assert pending.is_committed, pending.error
         os.write(pipe, step.to_bytes(4, "big"))
-        cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, catalog=catalog_after(pending.checkpoint, step))
+        cleanup.clean_up_checkpoints(
+            root, JOB, RUN, keep=KEEP, catalog=catalog_after(pending.checkpoint, step)
+        )
         step += 1
 
 
 def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[str]]:
-    """Run and kill a writer. Return the last committed step, the restorable step and the names of leftover files."""
+    """Run and kill a writer.
+
+    Return the last committed step, the restorable step and the names of leftover files.
+    """
     reading, writing = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -73,7 +83,9 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     leftovers = [
         path.name
         for path in (root / JOB).rglob("*")
-        if path.is_file() and path.name != MANIFEST and (path.suffix == ".tmp" or not (path.parent / MANIFEST).exists())
+        if path.is_file()
+        and path.name != MANIFEST
+        and (path.suffix == ".tmp" or not (path.parent / MANIFEST).exists())
     ]
     ids = tuple(f"{RUN}-g1n{step}" for step in range(1, found + 1))
     failed = CheckpointFailed(checkpoint=f"{RUN}-g2n1", reason="")
@@ -90,14 +102,24 @@ def main() -> None:
     rng = random.Random(seed)
     (root / JOB).mkdir(parents=True)
     step, in_writing, unannounced = 1, 0, 0
-    longest = 0.12  # Maximum seconds until the kill. It adapts to the time that a checkpoint takes on this machine.
+    # Maximum seconds until the kill. It adapts to the time that a checkpoint takes on this machine.
+    longest = 0.12
     for _ in range(rounds):
         committed, found, leftovers = one_round(root, step, rng.uniform(0.0, longest))
         longest *= 0.8 if found >= step else 1.25
         in_writing += bool(leftovers)
         unannounced += found > committed
         step = found + 1
-    print(json.dumps({"rounds": rounds, "checkpoints": step - 1, "hit_files": in_writing, "unannounced": unannounced}))
+    print(
+        json.dumps(
+            {
+                "rounds": rounds,
+                "checkpoints": step - 1,
+                "hit_files": in_writing,
+                "unannounced": unannounced,
+            }
+        )
+    )
 
 
 main()

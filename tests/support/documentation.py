@@ -20,7 +20,8 @@ class CodeBlock:
     page: str  # Path of the page, relative to the repository root.
     line: int  # Line number of the opening fence.
     language: str
-    title: str  # File name from `title="..."`, or empty. A titled Python block is a complete program.
+    # File name from `title="..."`, or empty. A titled Python block is a complete program.
+    title: str
     code: str
 
     def __str__(self) -> str:
@@ -38,17 +39,25 @@ def code_blocks(*languages: str) -> list[CodeBlock]:
                 title = re.search(r'title="([^"]+)"', attributes)
                 line = text.count("\n", 0, match.start()) + 1
                 path = str(page.relative_to(ROOT))
-                blocks.append(CodeBlock(path, line, language, title[1] if title else "", textwrap.dedent(code)))
+                blocks.append(
+                    CodeBlock(
+                        path, line, language, title[1] if title else "", textwrap.dedent(code)
+                    )
+                )
     return blocks
 
 
 def recipe(page: str, heading: str) -> str:
     """Return the first Python block below a heading of a page."""
     line = (ROOT / page).read_text().splitlines().index(f"## {heading}")
-    return next(block.code for block in code_blocks("python") if block.page == page and block.line > line)
+    return next(
+        block.code for block in code_blocks("python") if block.page == page and block.line > line
+    )
 
 
 def program(page: str, title: str) -> CodeBlock:
     """Return the Python block that has the given title on the given page."""
-    [block] = [block for block in code_blocks("python") if (block.page, block.title) == (page, title)]
+    [block] = [
+        block for block in code_blocks("python") if (block.page, block.title) == (page, title)
+    ]
     return block

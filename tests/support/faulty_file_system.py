@@ -8,8 +8,9 @@ Example:
         until(storage.affected_operations, "an operation to hang")
         storage.heal()
 
-The directory is a FUSE mirror of an ordinary one. It is mounted in a private mount namespace, and its server exits with
-the process that started it, so even a crash leaves no mount and no blocked process behind. It needs root and libfuse 2.
+The directory is a FUSE mirror of an ordinary one. It is mounted in a private mount namespace, and
+its server exits with the process that started it, so even a crash leaves no mount and no blocked
+process behind. It needs root and libfuse 2.
 """
 
 from __future__ import annotations
@@ -38,8 +39,10 @@ class FaultyFileSystem:
 
     Attributes:
         path: The mount point. Only commands that run under `wrap` see the file system there.
-        wrap: The prefix that runs a command in the mount namespace, with the same PID and working directory.
-        outside_path: The file system as any other process can reach it. `Path.resolve` makes this path useless.
+        wrap: The prefix that runs a command in the mount namespace, with the same PID and working
+            directory.
+        outside_path: The file system as any other process can reach it. `Path.resolve` makes this
+            path useless.
         backing: The ordinary directory that holds the files. No fault affects it.
 
     Raises:
@@ -53,7 +56,12 @@ class FaultyFileSystem:
         self.backing.mkdir(exist_ok=True)
         self._server = _start_server(self.path, self.backing, within)
         # Entering a mount namespace resets the working directory.
-        self.wrap = ("sh", "-c", f'exec nsenter --mount --target {self._server.pid} env -C "$PWD" "$@"', "sh")
+        self.wrap = (
+            "sh",
+            "-c",
+            f'exec nsenter --mount --target {self._server.pid} env -C "$PWD" "$@"',
+            "sh",
+        )
         self.outside_path = Path(f"/proc/{self._server.pid}/root{self.path}")
 
     def __enter__(self) -> Self:
@@ -64,7 +72,10 @@ class FaultyFileSystem:
         self._server.communicate()
 
     def hang(self) -> None:
-        """Block all operations. As on a hard NFS mount, a fatal signal still ends a blocked process."""
+        """Block all operations.
+
+        As on a hard NFS mount, a fatal signal still ends a blocked process.
+        """
         self._request({"hangs": True})
 
     def hang_at(self, text: str) -> None:
@@ -76,7 +87,10 @@ class FaultyFileSystem:
         self._request({"error": code})
 
     def fill(self, code: int = errno.ENOSPC) -> None:
-        """Fail the operations that need space. With `errno.EDQUOT`, the file system still reports free space."""
+        """Fail the operations that need space.
+
+        With `errno.EDQUOT`, the file system still reports free space.
+        """
         self._request({"allocation_error": code})
 
     def limit_writes(self, bytes_per_second: float) -> None:
@@ -108,12 +122,28 @@ def mount_or_skip(path: Path, within: Sequence[str] = ()) -> FaultyFileSystem:
 
 def _start_server(path: Path, backing: Path, within: Sequence[str]) -> subprocess.Popen[str]:
     problem = "failed to mount a FUSE file system, which needs root, libfuse 2 and mfusepy"
-    command = [*within, "unshare", "--mount", "--propagation", "private", sys.executable, "-P", _SERVER, path, backing]
+    command = [
+        *within,
+        "unshare",
+        "--mount",
+        "--propagation",
+        "private",
+        sys.executable,
+        "-P",
+        _SERVER,
+        path,
+        backing,
+    ]
     log = path.with_name(f"{path.name}.log")
     with log.open("w") as stderr:
         try:
             server = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True, start_new_session=True
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=stderr,
+                text=True,
+                start_new_session=True,
             )
         except FileNotFoundError as error:
             raise FuseUnavailable(f"{problem}: {error}") from error

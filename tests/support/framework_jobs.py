@@ -1,4 +1,6 @@
-"""Runs the scripts of training frameworks with and without the lines that reknit adds, on three ranks."""
+"""Runs the scripts of training frameworks with and without the lines that reknit adds, on three
+ranks.
+"""
 
 from __future__ import annotations
 
@@ -25,24 +27,43 @@ def require(package: str) -> None:
 
 
 def preloading(modules: str) -> dict[str, str]:
-    """Return the environment with which the agent imports modules once, instead of once for each rank and restart."""
+    """Return the environment with which the agent imports modules once, instead of once for each
+    rank and restart.
+    """
     return {name: f"{modules},{value}" for name, value in WITH_TORCH.items()}
 
 
 def without_reknit(source: str) -> str:
     """Return a script without the lines that end with the comment `# reknit`."""
-    return "".join(line for line in source.splitlines(keepends=True) if not line.rstrip().endswith("# reknit"))
+    return "".join(
+        line for line in source.splitlines(keepends=True) if not line.rstrip().endswith("# reknit")
+    )
 
 
 def run_source(
-    sandbox: Sandbox, launcher: list[str], source: str, out: str, *args: str, code: int = 0, **variables: str
+    sandbox: Sandbox,
+    launcher: list[str],
+    source: str,
+    out: str,
+    *args: str,
+    code: int = 0,
+    **variables: str,
 ) -> Command:
-    """Run a script that writes to the directory `out` and may import the modules of `torchrun_scripts`."""
+    """Run a script that writes to the directory `out` and may import the modules of
+    `torchrun_scripts`.
+    """
     path = ":".join(filter(None, [str(SCRIPTS), sandbox.env.get("PYTHONPATH")]))
-    env = sandbox.env | {"OMP_NUM_THREADS": "1", "OUT": out, "PYTHONPATH": path, "DS_ACCELERATOR": "cpu"}
+    env = sandbox.env | {
+        "OMP_NUM_THREADS": "1",
+        "OUT": out,
+        "PYTHONPATH": path,
+        "DS_ACCELERATOR": "cpu",
+    }
     env |= {"HF_HOME": str(sandbox.directory / "huggingface"), "HF_HUB_OFFLINE": "1"}
     env |= {"PYTHONWARNINGS": "ignore::FutureWarning"} | variables
-    command = Command(sandbox, [*launcher, str(sandbox.script(f"{out}.py", source)), *args], env, subprocess.PIPE)
+    command = Command(
+        sandbox, [*launcher, str(sandbox.script(f"{out}.py", source)), *args], env, subprocess.PIPE
+    )
     sandbox.commands.append(command)
     assert command.wait(3 * TIMEOUT) == code, command.shown
     return command
@@ -56,17 +77,26 @@ def results(directory: Path) -> list[Any]:
 def run_with_failures(
     sandbox: Sandbox, source: str, *args: str, kills: str, rejection: str, **variables: str
 ) -> list[Any]:
-    """Run a script through three resumes from memory, a rejected resize and a resume from a checkpoint.
+    """Run a script through three resumes from memory, a rejected resize and a resume from a
+    checkpoint.
 
     Args:
-        kills: Four steps. The last kill exceeds the restart limit, so that the job fails and writes a checkpoint.
+        kills: Four steps. The last kill exceeds the restart limit, so that the job fails and writes
+            a checkpoint.
         rejection: A part of the error message for another world size.
     """
 
     def run(ranks: int, code: int) -> str:
         flags = "--job", "framework", "--max-restarts", "3", "--on-resume-mismatch", "stop"
         return run_source(
-            sandbox, reknit_run(ranks, *flags), source, "actual", *args, code=code, KILL_AT=kills, **variables
+            sandbox,
+            reknit_run(ranks, *flags),
+            source,
+            "actual",
+            *args,
+            code=code,
+            KILL_AT=kills,
+            **variables,
         ).shown
 
     killed = run(RANKS, 1)

@@ -1,4 +1,5 @@
-"""Runs jobs on real or emulated GPUs, and compares them with the same script under torchrun without reknit's lines.
+"""Runs jobs on real or emulated GPUs, and compares them with the same script under torchrun without
+reknit's lines.
 
 The tests in `tests/e2e/gpu` use the fixture `gpu_jobs`::
 
@@ -7,8 +8,8 @@ The tests in `tests/e2e/gpu` use the fixture `gpu_jobs`::
         job = gpu_jobs.run("fsdp2 kill=15 every=4", flags="--max-restarts 1")
         assert results(job) == results(gpu_jobs.reference("fsdp2")), job.shown
 
-`gpu_loop.py` and `gpu_common.py` in `torchrun_scripts` describe the options. Further keyword arguments are environment
-variables.
+`gpu_loop.py` and `gpu_common.py` in `torchrun_scripts` describe the options. Further keyword
+arguments are environment variables.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ JOB = "gpu"
 LOOP = "gpu_loop"
 GPU_VARIABLES = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # cuBLAS is deterministic only with a fixed workspace.
-    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500",  # By default, the watchdog waits a minute before it ends a rank.
+    # By default, the watchdog waits a minute before it ends a rank.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500",
 }
 
 
@@ -55,23 +57,37 @@ def reports(kind: str, *jobs: Command | Reference) -> dict[int, list[Any]]:
 
 
 def results(*jobs: Command | Reference, kind: str = "RESULT") -> dict[int, Any]:
-    """Return the last report of each rank, by default the hash of its weights. Fail if there is no report."""
+    """Return the last report of each rank, by default the hash of its weights.
+
+    Fail if there is no report.
+    """
     found = reports(kind, *jobs)
     assert found, "\n".join([f"no rank has reported {kind}", *(job.shown for job in jobs)])
     return {rank: values[-1] for rank, values in found.items()}
 
 
 class GpuJobs:
-    """Starts the job `JOB` in a sandbox. Its checkpoints are in the sandbox's directory `checkpoints`."""
+    """Starts the job `JOB` in a sandbox.
+
+    Its checkpoints are in the sandbox's directory `checkpoints`.
+    """
 
     def __init__(self, sandbox: Sandbox, references: Path) -> None:
         self.sandbox = sandbox
         sandbox.env |= GPU_VARIABLES
-        sandbox.env["REKNIT_PRELOAD_MODULES"] = WITH_TORCH["REKNIT_PRELOAD_MODULES"] + ",torch.distributed.fsdp"
+        sandbox.env["REKNIT_PRELOAD_MODULES"] = (
+            WITH_TORCH["REKNIT_PRELOAD_MODULES"] + ",torch.distributed.fsdp"
+        )
         self._references = references
 
     def start(
-        self, options: str = "", *, ranks: int = 2, flags: str = "", script: str = LOOP, **variables: str
+        self,
+        options: str = "",
+        *,
+        ranks: int = 2,
+        flags: str = "",
+        script: str = LOOP,
+        **variables: str,
     ) -> Command:
         """Start a job on one node."""
         return self._start(reknit_run(ranks), flags, script, options, variables)
@@ -92,7 +108,10 @@ class GpuJobs:
         script: str = LOOP,
         **variables: str,
     ) -> list[Command]:
-        """Start a job on the nodes n0, n1 and so on. Each has `ranks` GPUs of its own and a health check."""
+        """Start a job on the nodes n0, n1 and so on.
+
+        Each has `ranks` GPUs of its own and a health check.
+        """
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         secret = secrets.token_hex(32)
@@ -102,41 +121,70 @@ class GpuJobs:
             node = f"n{index}"
             check = self.sandbox.script(f"check-{node}", '#!/bin/sh\necho >> "$0.log"\n')
             check.chmod(0o755)
-            launcher = [*REKNIT, "run", f"--nnodes={nodes}", f"--nproc-per-node={ranks}", f"--health-check={check}"]
-            launcher += [f"--node={node}", f"--node-rank={index}", "--master-addr=127.0.0.1", f"--master-port={port}"]
+            launcher = [
+                *REKNIT,
+                "run",
+                f"--nnodes={nodes}",
+                f"--nproc-per-node={ranks}",
+                f"--health-check={check}",
+            ]
+            launcher += [
+                f"--node={node}",
+                f"--node-rank={index}",
+                "--master-addr=127.0.0.1",
+                f"--master-port={port}",
+            ]
             node_variables = {
                 "CUDA_VISIBLE_DEVICES": ",".join(gpus[index * ranks : (index + 1) * ranks]),
                 "REKNIT_HOME": str(self.sandbox.home / node),
                 "REKNIT_SECRET": secret,
             }
-            commands.append(self._start(launcher, flags, script, options, node_variables | variables))
+            commands.append(
+                self._start(launcher, flags, script, options, node_variables | variables)
+            )
         return commands
 
     def health_checks(self) -> dict[str, int]:
-        """Return how often each node of `start_nodes` has run its health check, including the run at its start."""
+        """Return how often each node of `start_nodes` has run its health check, including the run
+        at its start.
+        """
         logs = self.sandbox.directory.glob("check-*.log")
         return {log.stem.removeprefix("check-"): len(log.read_text().splitlines()) for log in logs}
 
     def finish(self, *nodes: Command, code: int = 0) -> None:
-        """Wait until the nodes have exited with this code, and check that they have left no process behind."""
+        """Wait until the nodes have exited with this code, and check that they have left no process
+        behind.
+        """
         for node in nodes:
             assert node.wait() == code, "\n".join(command.shown for command in nodes)
         self.sandbox.assert_no_processes()
 
-    def reference(self, options: str = "", *, ranks: int = 2, script: str = LOOP, **variables: str) -> Reference:
+    def reference(
+        self, options: str = "", *, ranks: int = 2, script: str = LOOP, **variables: str
+    ) -> Reference:
         """Run the script under torchrun with the option `plain`.
 
         Tests with equal arguments share one job, so pass only the options that affect the result.
         """
         words = sorted(options.split())
-        key = hashlib.sha256(repr([script, words, ranks, sorted(variables.items())]).encode()).hexdigest()[:16]
+        key = hashlib.sha256(
+            repr([script, words, ranks, sorted(variables.items())]).encode()
+        ).hexdigest()[:16]
         completed = self._references / key
         with completed.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not completed.exists():
                 sandbox = Sandbox(Path(tempfile.mkdtemp(dir=self._references)))
                 try:
-                    job = start(sandbox, torchrun(ranks), script, "out", *words, "plain", **GPU_VARIABLES | variables)
+                    job = start(
+                        sandbox,
+                        torchrun(ranks),
+                        script,
+                        "out",
+                        *words,
+                        "plain",
+                        **GPU_VARIABLES | variables,
+                    )
                     assert job.wait() == 0, job.shown
                 finally:
                     sandbox.clean()
@@ -144,6 +192,8 @@ class GpuJobs:
                 sandbox.directory.rename(completed)
         return Reference((completed / "output").read_text(), completed)
 
-    def _start(self, launcher: list[str], flags: str, script: str, options: str, variables: dict[str, str]) -> Command:
+    def _start(
+        self, launcher: list[str], flags: str, script: str, options: str, variables: dict[str, str]
+    ) -> Command:
         launcher = [*launcher, f"--job={JOB}", "--checkpoint-dir=checkpoints", *shlex.split(flags)]
         return start(self.sandbox, launcher, script, "out", *options.split(), **variables)

@@ -21,7 +21,10 @@ JOB, OTHER = "Mine", "other"
 
 
 class Keys:
-    """The credentials files of a test cluster. `keys["node"]` returns the path of the file named "node"."""
+    """The credentials files of a test cluster.
+
+    `keys["node"]` returns the path of the file named "node".
+    """
 
     def __init__(self, home: Path) -> None:
         self.directory = home / "secure"
@@ -45,10 +48,16 @@ class Keys:
 
 
 def permission_violations(home: Path) -> list[str]:
-    """Return the denied publishes and subscriptions that the brokers of a state directory have logged."""
+    """Return the denied publishes and subscriptions that the brokers of a state directory have
+    logged.
+    """
     logs = list(home.rglob("nats.log"))
     assert logs
-    return [line for log in logs for line in re.findall(r"(?:Publish|Subscription) Violation.*", log.read_text())]
+    return [
+        line
+        for log in logs
+        for line in re.findall(r"(?:Publish|Subscription) Violation.*", log.read_text())
+    ]
 
 
 @contextlib.asynccontextmanager
@@ -74,7 +83,9 @@ class Tap:
         with contextlib.suppress(OSError):
             client, server = self._socks[0].accept()[0], socket.create_connection(split(target))
             self._socks += client, server
-            threading.Thread(target=self._forward, args=(server, client, bytearray()), daemon=True).start()
+            threading.Thread(
+                target=self._forward, args=(server, client, bytearray()), daemon=True
+            ).start()
             self._forward(client, server, self.sent)
 
     def _forward(self, source: socket.socket, sink: socket.socket, recorded: bytearray) -> None:

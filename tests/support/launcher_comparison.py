@@ -1,4 +1,6 @@
-"""Runs the scripts of `torchrun_scripts` under torchrun or reknit, so that their results can be compared."""
+"""Runs the scripts of `torchrun_scripts` under torchrun or reknit, so that their results can be
+compared.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +19,38 @@ SCRIPTS = Path(__file__).parent / "torchrun_scripts"
 
 
 def torchrun(ranks: int, *flags: str) -> list[str]:
-    return [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", *flags]
+    return [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        f"--nproc-per-node={ranks}",
+        *flags,
+    ]
 
 
 def reknit_run(ranks: int, *flags: str) -> list[str]:
     return [*REKNIT, "run", "--standalone", f"--nproc-per-node={ranks}", *flags]
 
 
-def start(sandbox: Sandbox, launcher: list[str], script: str, out: str, *args: str, **variables: str) -> Command:
+def start(
+    sandbox: Sandbox, launcher: list[str], script: str, out: str, *args: str, **variables: str
+) -> Command:
     """Start a script that saves its files in the directory `out`."""
     env = (
         sandbox.env
         | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(sandbox.directory / "huggingface")}
         | variables
     )
-    sandbox.commands.append(Command(sandbox, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE))
+    sandbox.commands.append(
+        Command(sandbox, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE)
+    )
     return sandbox.commands[-1]
 
 
-def run(sandbox: Sandbox, launcher: list[str], script: str, out: str, *, code: int = 0, **variables: str) -> Command:
+def run(
+    sandbox: Sandbox, launcher: list[str], script: str, out: str, *, code: int = 0, **variables: str
+) -> Command:
     """Run a script that saves its files in the directory `out`, and check its exit code."""
     command = start(sandbox, launcher, script, out, **variables)
     assert command.wait(TIMEOUT) == code, command.shown
@@ -66,13 +81,21 @@ class Outcome:
 
 
 def run_in_sequence(
-    directory: Path, launcher: list[str], scripts: Mapping[str, Mapping[str, str]], *, source: Path = SCRIPTS
+    directory: Path,
+    launcher: list[str],
+    scripts: Mapping[str, Mapping[str, str]],
+    *,
+    source: Path = SCRIPTS,
 ) -> dict[str, Outcome]:
     """Run scripts one after the other in a single job.
 
-    `scripts` maps each script to its environment variables. A suffix such as `:2` lets a script run several times.
+    `scripts` maps each script to its environment variables. A suffix such as `:2` lets a script run
+    several times.
     """
-    plan = {name: [str(source / f"{name.partition(':')[0]}.py"), dict(values)] for name, values in scripts.items()}
+    plan = {
+        name: [str(source / f"{name.partition(':')[0]}.py"), dict(values)]
+        for name, values in scripts.items()
+    }
     sandbox = Sandbox(directory)
     try:
         command = start(sandbox, launcher, "run_in_sequence", "out", json.dumps(plan))
@@ -83,9 +106,15 @@ def run_in_sequence(
     return {name: Outcome(directory / name) for name in scripts}
 
 
-def run_with_kill(sandbox: Sandbox, script: str, expected: Outcome, *, kill_at: int, **variables: str) -> Command:
-    """Run a script on two ranks with one kill, and require that it saves the tensors of the reference."""
-    actual = run(sandbox, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **WITH_TORCH, **variables)
+def run_with_kill(
+    sandbox: Sandbox, script: str, expected: Outcome, *, kill_at: int, **variables: str
+) -> Command:
+    """Run a script on two ranks with one kill, and require that it saves the tensors of the
+    reference.
+    """
+    actual = run(
+        sandbox, reknit_run(2), script, "actual", KILL_AT=str(kill_at), **WITH_TORCH, **variables
+    )
     files = saved_files(expected.out)
     assert any(files.values())
     assert saved_files(sandbox.directory / "actual") == files, actual.shown

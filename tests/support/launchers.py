@@ -1,4 +1,6 @@
-"""Runs real `reknit` commands with a temporary state directory, and tracks the processes that they start."""
+"""Runs real `reknit` commands with a temporary state directory, and tracks the processes that they
+start.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +24,15 @@ from support.timeouts import TIMEOUT
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
 WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_main"}
-"""Environment for scripts that do not need torch. The agent starts three times faster without preloading it."""
+"""Environment for scripts that do not need torch.
+
+The agent starts three times faster without preloading it.
+"""
 WITH_TORCH = {"REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process"}
-"""Environment for restart mode tests that are not about preloading. The agent imports torch once, not once per rank."""
+"""Environment for restart mode tests that are not about preloading.
+
+The agent imports torch once, not once per rank.
+"""
 
 
 class Command:
@@ -104,20 +112,27 @@ class Command:
 def until_or_exit(
     commands: Collection[Command], condition: Callable[[], object], what: str, every: float = 0.05
 ) -> None:
-    """Poll until a condition holds. Fail as soon as all of the commands that could fulfill it have exited."""
+    """Poll until a condition holds.
+
+    Fail as soon as all of the commands that could fulfill it have exited.
+    """
 
     def holds() -> object:
         if any(command.process.poll() is None for command in commands):
             return condition()
         outcomes = [f"exit code {command.wait()}:\n{command.shown}" for command in commands]
-        assert condition(), "\n".join([f"all commands exited while the test was waiting for: {what}", *outcomes])
+        assert condition(), "\n".join(
+            [f"all commands exited while the test was waiting for: {what}", *outcomes]
+        )
         return True
 
     until(holds, what, TIMEOUT, every)
 
 
 class Sandbox:
-    """A temporary working directory and state directory, and the processes that were started with them."""
+    """A temporary working directory and state directory, and the processes that were started with
+    them.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -147,7 +162,9 @@ class Sandbox:
         self.commands.append(command)
         return command
 
-    def call(self, *args: str, code: int | None = 0, within: float = TIMEOUT, **more: Any) -> Command:
+    def call(
+        self, *args: str, code: int | None = 0, within: float = TIMEOUT, **more: Any
+    ) -> Command:
         command = self.start(*args, **more)
         got = command.wait(within)
         assert code is None or got == code, f"exit code {got}, not {code}:\n{command.shown}"
@@ -157,13 +174,17 @@ class Sandbox:
         return json.loads("\n".join(self.call(*args, "--json", code=code).out))
 
     def processes(self) -> dict[int, str]:
-        """Return the command lines, by pid, of the live processes whose REKNIT_HOME starts with this sandbox's."""
+        """Return the command lines, by pid, of the live processes whose REKNIT_HOME starts with
+        this sandbox's.
+        """
         found = {}
         mark = os.fsencode(f"REKNIT_HOME={self.home}")
         for entry in Path("/proc").iterdir():
             if entry.name.isdigit() and int(entry.name) != os.getpid():
                 with contextlib.suppress(OSError):
-                    ours = any(v.startswith(mark) for v in (entry / "environ").read_bytes().split(b"\0"))
+                    ours = any(
+                        v.startswith(mark) for v in (entry / "environ").read_bytes().split(b"\0")
+                    )
                     if ours and state_of(int(entry.name)) != "Z":
                         command = (entry / "cmdline").read_bytes().replace(b"\0", b" ")
                         found[int(entry.name)] = command.decode(errors="replace")
@@ -190,7 +211,9 @@ class Sandbox:
 
 
 def kill_control_plane(sandbox: Sandbox) -> None:
-    """Kill what ``reknit up`` has started: first the supervisor, so that it cannot restart the broker."""
+    """Kill what ``reknit up`` has started: first the supervisor, so that it cannot restart the
+    broker.
+    """
     [broker] = sandbox.pids("nats-server")
     os.kill(psutil.Process(broker).ppid(), signal.SIGKILL)
     with contextlib.suppress(ProcessLookupError):

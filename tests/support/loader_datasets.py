@@ -1,4 +1,6 @@
-"""Datasets for tests with loader processes, which can only unpickle them from an importable module."""
+"""Datasets for tests with loader processes, which can only unpickle them from an importable
+module.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ START_METHODS = ["fork", pytest.param("forkserver", marks=pytest.mark.slow)]
 
 
 class Noisy(Dataset[Any]):
-    """A dataset that returns deterministic values, random noise, and the PID of the fetching process."""
+    """A dataset that returns deterministic values, random noise, and the PID of the fetching
+    process.
+    """
 
     level = 1.0
     bad = -1
@@ -50,4 +54,7 @@ def share(_number: int) -> None:
     assert info is not None
     data: Any = info.dataset
     each = -(-(data.end - data.start) // info.num_workers)
-    data.start, data.end = data.start + info.id * each, min(data.start + (info.id + 1) * each, data.end)
+    data.start, data.end = (
+        data.start + info.id * each,
+        min(data.start + (info.id + 1) * each, data.end),
+    )

@@ -12,7 +12,10 @@ PAGES = ("docs/how-to/ring-data.md", "docs/how-to/ring-recipes.md")
 
 
 def examples() -> dict[str, str]:
-    """Return the source of each example that trains, preceded by its page's setup code. Keys are ``page:line``."""
+    """Return the source of each example that trains, preceded by its page's setup code.
+
+    Keys are ``page:line``.
+    """
     return {
         str(block): program(block.page, "setup_model.py").code + block.code
         for block in code_blocks("python")

@@ -1,8 +1,9 @@
 """Fuzz targets for all parsers of network and disk input, each with valid seed inputs.
 
-A parser may return, raise a `ReknitError`, or raise an exception that its entry lists. If a hash or MAC protects the
-input, the target computes a valid one, as a capable attacker would. `python tests/support/parsers.py CORPUS
--max_total_time=3600` (`make fuzz`) runs atheris on all targets. The first byte of an input selects the parser.
+A parser may return, raise a `ReknitError`, or raise an exception that its entry lists. If a hash or
+MAC protects the input, the target computes a valid one, as a capable attacker would. `python
+tests/support/parsers.py CORPUS -max_total_time=3600` (`make fuzz`) runs atheris on all targets. The
+first byte of an input selects the parser.
 """
 
 from __future__ import annotations
@@ -35,7 +36,11 @@ if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[1]))
     import atheris
 
-with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" else contextlib.nullcontext():
+with (
+    atheris.instrument_imports(include=["reknit"])
+    if __name__ == "__main__"
+    else contextlib.nullcontext()
+):
     from reknit._utils import msgpack_codec as codec
     from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
@@ -59,13 +64,19 @@ with atheris.instrument_imports(include=["reknit"]) if __name__ == "__main__" el
     from reknit.worker.ring.replica.tracked import Tracked
     from support.samples import SAMPLES
 
-PARSERS: dict[str, Callable[[bytes], bool]] = {}  # Each target returns True if the parser accepted the input.
+# Each target returns True if the parser accepted the input.
+PARSERS: dict[str, Callable[[bytes], bool]] = {}
 SEEDS: dict[str, tuple[bytes, ...]] = {}
 DIRECTORY = Path(tempfile.mkdtemp(prefix="reknit-fuzz-"))
 atexit.register(shutil.rmtree, DIRECTORY, ignore_errors=True)
 
 
-def add(name: str, parse: Callable[[bytes], object], *seeds: bytes, raises: tuple[type[Exception], ...] = ()) -> None:
+def add(
+    name: str,
+    parse: Callable[[bytes], object],
+    *seeds: bytes,
+    raises: tuple[type[Exception], ...] = (),
+) -> None:
     def run(data: bytes) -> bool:
         with contextlib.suppress(ReknitError, *raises):
             parse(data)
@@ -108,7 +119,9 @@ def example(kind: object) -> object:
         "values": lambda values: values[0],
     }
     plain = {"StrType": "a", "BytesType": b"a", "BoolType": True}.get(type(about).__name__, 1)
-    return next((make(getattr(about, name)) for name, make in ways.items() if hasattr(about, name)), plain)
+    return next(
+        (make(getattr(about, name)) for name, make in ways.items() if hasattr(about, name)), plain
+    )
 
 
 # Input from the broker
@@ -122,7 +135,9 @@ def event(data: bytes) -> None:
 
 
 def headers(data: bytes) -> None:
-    jetstream.live(SimpleNamespace(subject="live.a", headers=jetstream.header_lines(data), data=b""))
+    jetstream.live(
+        SimpleNamespace(subject="live.a", headers=jetstream.header_lines(data), data=b"")
+    )
 
 
 add("event", event, *EVENTS, zlib.compress(EVENTS[0]))
@@ -131,8 +146,24 @@ add(
     headers,
     b"\r\nNats-Subject: a\r\nNats-Sequence: 2\r\nNats-Last-Sequence: 1\r\nNats-Time-Stamp: 2026-01-01T00:00:00Z",
 )
-VALUES = [torch.ones(2), torch.ones(0), np.ones(2), np.float32(1), {1: {2}}, bytearray(b"a"), 1 << 70, 1j, Path("a")]
-VALUES += [collections.OrderedDict(a=1), collections.deque([1]), datetime.date.min, socket.AF_INET, torch.Size([1])]
+VALUES = [
+    torch.ones(2),
+    torch.ones(0),
+    np.ones(2),
+    np.float32(1),
+    {1: {2}},
+    bytearray(b"a"),
+    1 << 70,
+    1j,
+    Path("a"),
+]
+VALUES += [
+    collections.OrderedDict(a=1),
+    collections.deque([1]),
+    datetime.date.min,
+    socket.AF_INET,
+    torch.Size([1]),
+]
 add("value", value_bytes.from_bytes, *(value_bytes.to_bytes(value, "") for value in VALUES))
 
 # Input from peers
@@ -158,7 +189,9 @@ def records(data: bytes) -> None:
 
 def gossip(data: bytes) -> None:
     seal = PacketCodec("s")
-    first, older = (b"RKG2" + bytes(16) + counter + data for counter in (b"\xff" * 8, xxhash.xxh64_digest(data)))
+    first, older = (
+        b"RKG2" + bytes(16) + counter + data for counter in (b"\xff" * 8, xxhash.xxh64_digest(data))
+    )
     seal.open(first + seal._tags(first)[0])
     for datagram in (older + seal._tags(older)[0], b"RKGR" + data):
         with contextlib.suppress(ReknitError):
@@ -169,7 +202,12 @@ add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHOR
 add(
     "tls answer",
     lambda data: TLS.connect(None, peer(data)),
-    codec.pack({"authority": AUTHORITY, "tls": mutual_tls._Handshake(OWN_CREDENTIALS, server=True).step(OFFER)}),
+    codec.pack(
+        {
+            "authority": AUTHORITY,
+            "tls": mutual_tls._Handshake(OWN_CREDENTIALS, server=True).step(OFFER),
+        }
+    ),
 )
 add(
     "hello",
@@ -200,7 +238,11 @@ add(
     step_agreement.decode,
     *(head + codec.pack(example(kind)) for kind, head in step_agreement._HEADS.items()),
 )
-add("roll call", lambda data: codec.decode(data, recovery_plan.Report), codec.pack(example(recovery_plan.Report)))
+add(
+    "roll call",
+    lambda data: codec.decode(data, recovery_plan.Report),
+    codec.pack(example(recovery_plan.Report)),
+)
 add(
     "result",
     lambda data: recovery_collectives._decode_result_header(1, data),
@@ -212,7 +254,12 @@ for url, response in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
 }.items():
-    add(url, lambda data, url=url: preemption.notice(url, text(data), "m"), response, raises=MALFORMED)
+    add(
+        url,
+        lambda data, url=url: preemption.notice(url, text(data), "m"),
+        response,
+        raises=MALFORMED,
+    )
 
 # Input from disk
 
@@ -233,11 +280,15 @@ PART = {
 
 
 def checkpoint(index: bytes = INDEX, *, has_parts: bool = False) -> restore.Restored:
-    stored = manifest.StoredFile(manifest.INDEX_NUMBER, len(index), xxhash.xxh3_128_hexdigest(index), "w")
+    stored = manifest.StoredFile(
+        manifest.INDEX_NUMBER, len(index), xxhash.xxh3_128_hexdigest(index), "w"
+    )
     file(f"step-00000001-c/{stored.file}", index)
     chunk = manifest.StoredFile(0, chunks.file_size(len(DATA)), CHUNK_HASH, "w")
     about = manifest.Manifest("c", 1, "j", "r", 1, stored, (chunk,), has_parts=has_parts)
-    return restore.read_checkpoint(file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent)
+    return restore.read_checkpoint(
+        file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent
+    )
 
 
 RESTORED = checkpoint()
@@ -255,7 +306,9 @@ def state(data: bytes) -> None:
 
 
 def hashed_manifest(data: bytes) -> None:
-    manifest.decode_manifest(b'{"hash":"%s","manifest":%s}' % (xxhash.xxh3_128_hexdigest(data).encode(), data))
+    manifest.decode_manifest(
+        b'{"hash":"%s","manifest":%s}' % (xxhash.xxh3_128_hexdigest(data).encode(), data)
+    )
 
 
 def key(data: bytes) -> None:
@@ -266,7 +319,9 @@ def key(data: bytes) -> None:
 
 
 def weights_index(data: bytes) -> None:
-    found = weight_files._parts(file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")])
+    found = weight_files._parts(
+        file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")]
+    )
     assert all(".." not in part.relative_to(DIRECTORY).parts for part in found)
 
 
@@ -274,10 +329,15 @@ add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
 add("parts", lambda data: checkpoint(data, has_parts=True), msgspec.msgpack.encode([PART]))
 add("skeleton", skeleton, LAYOUT.skeleton)
-add("state", state, LAYOUT.skeleton, raises=MALFORMED)  # A script's own load_state_dict may raise these errors too.
+# A script's own load_state_dict may raise these errors too.
+add("state", state, LAYOUT.skeleton, raises=MALFORMED)
 add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')
 add("key", key, KEY.read_bytes())
-add("endpoint", lambda data: home.read_endpoint(file("endpoint.json", data)), b'{"url": "nats://a:1", "replicas": 1}')
+add(
+    "endpoint",
+    lambda data: home.read_endpoint(file("endpoint.json", data)),
+    b'{"url": "nats://a:1", "replicas": 1}',
+)
 add(
     "run file",
     lambda data: home.JobDirectory(file("run.json", data).parent).running,
@@ -291,11 +351,19 @@ add(
 add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb # c\n[::1]:1")
 add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")
 add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(ValueError,))
-add("goal", lambda data: scaling_goal.parse(text(data)), b"act,efficiency=0.8,deadline=6h", raises=(ValueError,))
+add(
+    "goal",
+    lambda data: scaling_goal.parse(text(data)),
+    b"act,efficiency=0.8,deadline=6h",
+    raises=(ValueError,),
+)
 
 
 def fuzz(data: bytes) -> None:
-    """Run one input. Save the first failure of each source location to a file, and continue fuzzing."""
+    """Run one input.
+
+    Save the first failure of each source location to a file, and continue fuzzing.
+    """
     name, started = list(PARSERS)[sum(data[:1]) % len(PARSERS)], time.process_time()
     try:
         PARSERS[name](data[1:])
@@ -313,6 +381,11 @@ if __name__ == "__main__":
     for number, seeds in enumerate(SEEDS.values()):
         for i, seed in enumerate(seeds):
             (corpus / f"seed-{number}-{i}").write_bytes(bytes([number]) + seed)
-    limits = ["-max_len=8192", "-rss_limit_mb=1500", "-print_final_stats=1", f"-artifact_prefix={corpus}-"]
+    limits = [
+        "-max_len=8192",
+        "-rss_limit_mb=1500",
+        "-print_final_stats=1",
+        f"-artifact_prefix={corpus}-",
+    ]
     atheris.Setup([*sys.argv, *limits], fuzz)
     atheris.Fuzz()

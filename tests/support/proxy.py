@@ -12,7 +12,8 @@ class Proxy:
 
     Attributes:
         port: The loopback port on which the proxy listens.
-        drop_replies: While True, data from the server is discarded. Data from the client is still forwarded.
+        drop_replies: While True, data from the server is discarded. Data from the client is still
+            forwarded.
         cut_at: If set, all connections are reset the next time that a client sends these bytes.
     """
 
@@ -31,7 +32,10 @@ class Proxy:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, frames: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        frames: TracebackType | None,
     ) -> None:
         assert self._server is not None
         self._server.close()
@@ -58,7 +62,9 @@ class Proxy:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, down: bool) -> None:
+    async def _forward(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, down: bool
+    ) -> None:
         with contextlib.suppress(OSError):
             while data := await source.read(65536):
                 if self.cut_at and not down and self.cut_at in data:

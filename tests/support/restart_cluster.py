@@ -25,8 +25,12 @@ from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.services.reducer_harness import ReducerHarness
 
-VALUE_ERROR = RankError(summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7")
-PEER_LOST = RankError(summary="RuntimeError: Connection closed", traceback="", origin="gloo", communication=True)
+VALUE_ERROR = RankError(
+    summary="ValueError: bad batch", traceback="Traceback", origin="ValueError at train.py:7"
+)
+PEER_LOST = RankError(
+    summary="RuntimeError: Connection closed", traceback="", origin="gloo", communication=True
+)
 
 
 class Cluster:
@@ -46,9 +50,15 @@ class Cluster:
         self.stalls: dict[int, Stall] = {}
         self.steps: dict[int, int] = {}  # The step counter of each rank that has one.
         self.queued_steps = 0
-        self.checked: dict[str, int] = {}  # The last successful health check of each node that has one.
+        # The last successful health check of each node that has one.
+        self.checked: dict[str, int] = {}
         self._incarnations = itertools.count(1)
-        size = {"min_nodes": len(nodes), "max_nodes": len(nodes), "nproc_per_node": 2, "stuck_after": 0}
+        size = {
+            "min_nodes": len(nodes),
+            "max_nodes": len(nodes),
+            "nproc_per_node": 2,
+            "stuck_after": 0,
+        }
         self.desk.publish(JobSubmitted(run="r", script="train.py", mode="restart", **size | spec))
         self.join(nodes)
 
@@ -81,18 +91,28 @@ class Cluster:
 
     def join(self, nodes: str) -> None:
         for node in nodes:
-            self.desk.publish(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1"))
+            self.desk.publish(
+                AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1")
+            )
             self.alive.append(node)
         self.ready(nodes)
 
     def ready(self, nodes: str, node_rank: int = -1) -> None:
         for node in nodes:
             members = tuple(
-                Member(worker=f"{node}-{i}", incarnation=next(self._incarnations), node=node, pid=2, address="h:1")
+                Member(
+                    worker=f"{node}-{i}",
+                    incarnation=next(self._incarnations),
+                    node=node,
+                    pid=2,
+                    address="h:1",
+                )
                 for i in range(2)
             )
             checked = self.checked.get(node)
-            self.desk.publish(NodeReady(node=node, run="r", members=members, node_rank=node_rank, checked=checked))
+            self.desk.publish(
+                NodeReady(node=node, run="r", members=members, node_rank=node_rank, checked=checked)
+            )
         self.wait(0.25)
 
     def wait(self, seconds: float) -> None:
@@ -104,15 +124,28 @@ class Cluster:
                     for rank, m in enumerate(members)
                     if m.node == node
                 )
-                self.desk.heartbeat(NodeHeartbeat(node=node, ranks=ranks, snapshot_parts=self.parts.get(node, ())))
+                self.desk.heartbeat(
+                    NodeHeartbeat(node=node, ranks=ranks, snapshot_parts=self.parts.get(node, ()))
+                )
             self.desk.tick()
 
-    def exit(self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False) -> None:
+    def exit(
+        self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False
+    ) -> None:
         m = self.attempts[-1].members[rank]
-        details = {"expected": expected, "error": error, "last_step": self.steps.get(rank, -1), "stderr_tail": "output"}
+        details = {
+            "expected": expected,
+            "error": error,
+            "last_step": self.steps.get(rank, -1),
+            "stderr_tail": "output",
+        }
         details["queued_steps"] = self.queued_steps
         details["stall"] = self.stalls.get(rank)
-        self.desk.publish(WorkerExited(m.worker, m.incarnation, m.node, 2, code, worked_seconds=self.worked, **details))
+        self.desk.publish(
+            WorkerExited(
+                m.worker, m.incarnation, m.node, 2, code, worked_seconds=self.worked, **details
+            )
+        )
         self.wait(0.25)
 
     def stop_others(self, *but: int) -> None:

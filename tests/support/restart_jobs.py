@@ -28,16 +28,25 @@ class RestartJob:
         self.sandbox = sandbox
 
     def start_node(self, *flags: str, env: dict[str, str] | None = None) -> Command:
-        return self.sandbox.start("run", "--job", JOB, *flags, str(SCRIPT), env=self.sandbox.env | (env or {}))
+        return self.sandbox.start(
+            "run", "--job", JOB, *flags, str(SCRIPT), env=self.sandbox.env | (env or {})
+        )
 
     def ranks(self, restarts: int, size: int) -> list[dict[str, Any]]:
-        """Wait until all ranks of an attempt have started, and return and delete what they recorded."""
-        files = [self.sandbox.directory / f"started-{restarts}-{size}-{rank}.json" for rank in range(size)]
+        """Wait until all ranks of an attempt have started, and return and delete what they
+        recorded.
+        """
+        files = [
+            self.sandbox.directory / f"started-{restarts}-{size}-{rank}.json"
+            for rank in range(size)
+        ]
         try:
             what = f"{size} ranks after {restarts} restarts"
             until_or_exit(self.sandbox.commands, lambda: all(file.exists() for file in files), what)
         except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *(c.shown for c in self.sandbox.commands)])) from None
+            raise AssertionError(
+                "\n".join([str(error), *(c.shown for c in self.sandbox.commands)])
+            ) from None
         records = [json.loads(file.read_text()) for file in files]
         for file in files:
             file.unlink()

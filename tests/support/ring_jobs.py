@@ -12,7 +12,9 @@ from support.timeouts import TIMEOUT
 JOB = "j"
 
 
-def start_ring(sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n", **variables: str) -> Command:
+def start_ring(
+    sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n", **variables: str
+) -> Command:
     """Start a node of the job. `args` are further flags, the script and its arguments."""
     flags = ["--ring", "--job", JOB, "--node", node, "--nproc-per-node", str(workers)]
     return sandbox.start("run", *flags, *map(str, args), env=sandbox.env | variables)
@@ -20,14 +22,18 @@ def start_ring(sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n
 
 def results(output: str) -> set[str]:
     """Return the distinct results that the processes have printed after the word RESULT."""
-    return {line.partition("RESULT ")[2].strip() for line in output.splitlines() if "RESULT " in line}
+    return {
+        line.partition("RESULT ")[2].strip() for line in output.splitlines() if "RESULT " in line
+    }
 
 
 def run_alone(sandbox: Sandbox, *args: str | Path) -> set[str]:
     """Run a script without a launcher, and return its results."""
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
     command = [sys.executable, *map(str, args)]
-    done = subprocess.run(command, cwd=sandbox.directory, env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=sandbox.directory, env=env, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert results(done.stdout), done.stdout
     return results(done.stdout)

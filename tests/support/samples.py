@@ -1,7 +1,8 @@
 """One sample of each event and heartbeat type.
 
-tests/support/corpus holds the encoded samples of the stable events. `python tests/support/samples.py` writes the
-missing files. Never rewrite a file after a release: it represents the events in existing logs.
+tests/support/corpus holds the encoded samples of the stable events.
+`python tests/support/samples.py` writes the missing files. Never rewrite a file after a release: it
+represents the events in existing logs.
 """
 
 from __future__ import annotations
@@ -24,12 +25,18 @@ _TERMS = events.Terms(
 )
 _RANGES = (events.Range(worker="n1-0", first=0, end=5), events.Range(worker="n2-0", first=5, end=8))
 _MEMBERS = (
-    events.Member(worker="n1-0", incarnation=4, node="n1", pid=71, address="127.0.0.1:4711", role="active"),
-    events.Member(worker="n2-0", incarnation=1, node="n2", pid=72, address="[::1]:4712", role="spare"),
+    events.Member(
+        worker="n1-0", incarnation=4, node="n1", pid=71, address="127.0.0.1:4711", role="active"
+    ),
+    events.Member(
+        worker="n2-0", incarnation=1, node="n2", pid=72, address="[::1]:4712", role="spare"
+    ),
 )
 _EVIDENCE = (
     events.Evidence(about="n3-0", source="exit", observer="n3", detail="signal 9", certain=True),
-    events.Evidence(about="n3-0", source="ring", observer="n1-0", detail="reset by peer", certain=False),
+    events.Evidence(
+        about="n3-0", source="ring", observer="n1-0", detail="reset by peer", certain=False
+    ),
 )
 _BIG = 2**64 - 1  # Rolling hashes are unsigned 64-bit integers.
 
@@ -73,40 +80,78 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.JobScaled(workers=6),
     events.HostsListed(
         run="r1",
-        hosts=(events.ListedHost(host="n1", slots=4, addresses=("10.0.0.1", "fd00::1")), events.ListedHost(host="n2")),
+        hosts=(
+            events.ListedHost(host="n1", slots=4, addresses=("10.0.0.1", "fd00::1")),
+            events.ListedHost(host="n2"),
+        ),
         source="script:/etc/hosts.sh on n1",
     ),
     events.DrainRequested(target="n2", reason="kernel update"),
     events.JobStopRequested(reason="enough", at_once=True),
     events.RunRequested(spec=events.JobSubmitted(run="r2", script="train.py", term=2), after=7),
     events.RunRemembered(
-        spec=events.JobSubmitted(run="r1", script="train.py", continuation=events.Continuation(generation_base=9)),
+        spec=events.JobSubmitted(
+            run="r1", script="train.py", continuation=events.Continuation(generation_base=9)
+        ),
         world=events.WorldChanged(generation=3, run="r1", status="running"),
         requests=(events.JobScaled(workers=2), events.JobStopRequested()),
     ),
     events.JobExpired(run="r1"),
     events.RunRefused(run="r1", reason="run r2 has replaced run r1"),
     events.RunEndRequested(run="r1", outcome="stopped", reason="requested by reknit stop"),
-    events.JobInexact(run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"),
-    events.MilestoneReached(run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5),
+    events.JobInexact(
+        run="r1", worker="n2-0", incarnation=1, node="n2", difference="numerics.threads differs"
+    ),
+    events.MilestoneReached(
+        run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5
+    ),
     events.LastStepReported("r1", 3, 42, idle_seconds=1.5, saving_before=0.5, saving_after=0.25),
-    events.NumericalFaultReported("r1", 3, "recurred", events.NumericalFault("non-finite", 121, 120, "model.bias", 1)),
-    events.UsableSizesReported("r1", 3, "batch", events.UsableSizes((1, 2, 4), "the global batch size is 4")),
-    events.LossSpikesChanged("r1", (events.LossSpike(122, 90.0, 0.5, 120, 0.6, has_checkpoint=True),)),
-    events.ResumeChecked(run="r1", generation=3, step=40, verdict="differs", detail="the weights differ", test=True),
-    events.JobRestartRequested("r1", "an operator ran `reknit restart`", events.HistoryRequest(id="a", rollback_to=8)),
-    events.HistoryChanged("r1", 3, events.HistoryRequest(id="a", rollback_to=8), events.StepRanges.parse("9-12"), 40),
-    events.HistoryChangeRefused("r1", events.HistoryRequest(id="b", rollback_to=9), "there is no such checkpoint"),
-    events.JobUnverified(run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"),
+    events.NumericalFaultReported(
+        "r1", 3, "recurred", events.NumericalFault("non-finite", 121, 120, "model.bias", 1)
+    ),
+    events.UsableSizesReported(
+        "r1", 3, "batch", events.UsableSizes((1, 2, 4), "the global batch size is 4")
+    ),
+    events.LossSpikesChanged(
+        "r1", (events.LossSpike(122, 90.0, 0.5, 120, 0.6, has_checkpoint=True),)
+    ),
+    events.ResumeChecked(
+        run="r1", generation=3, step=40, verdict="differs", detail="the weights differ", test=True
+    ),
+    events.JobRestartRequested(
+        "r1", "an operator ran `reknit restart`", events.HistoryRequest(id="a", rollback_to=8)
+    ),
+    events.HistoryChanged(
+        "r1", 3, events.HistoryRequest(id="a", rollback_to=8), events.StepRanges.parse("9-12"), 40
+    ),
+    events.HistoryChangeRefused(
+        "r1", events.HistoryRequest(id="b", rollback_to=9), "there is no such checkpoint"
+    ),
+    events.JobUnverified(
+        run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"
+    ),
     events.ChaosRequested(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
     events.JobFinished(
-        run="r1", outcome="failed", reason="budget spent", step=99, state_hash="ff00", root_worker="n1-0"
+        run="r1",
+        outcome="failed",
+        reason="budget spent",
+        step=99,
+        state_hash="ff00",
+        root_worker="n1-0",
     ),
     events.AgentJoined(node="n1", run="r1", host="10.0.0.1", pid=70, nproc=2, client_id=12),
     events.AgentLeft(node="n1", reason="asked"),
-    events.NodesRequested(run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"),
+    events.NodesRequested(
+        run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"
+    ),
     events.NodeQuarantined(
-        node="n1", run="r1", cause="failing", until=1.75e9, seconds=120.0, count=6, reason="3 of its workers failed"
+        node="n1",
+        run="r1",
+        cause="failing",
+        until=1.75e9,
+        seconds=120.0,
+        count=6,
+        reason="3 of its workers failed",
     ),
     events.WorkerStarted(worker="n1-0", incarnation=4, node="n1", pid=71, attempt=3),
     events.WorkerRegistered(
@@ -215,10 +260,21 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.WorkerFinished(worker="n2-0", incarnation=1, generation=3, step=999, state_hash="ff00"),
     events.WorkerStuck(worker="n2-0", incarnation=1, node="n2", state="T stopped", seconds=2.5),
     events.WorkerUnreachable(
-        worker="n3-0", incarnation=1, address="10.0.0.3:4713", refused=True, error="refused", observer="membership"
+        worker="n3-0",
+        incarnation=1,
+        address="10.0.0.3:4713",
+        refused=True,
+        error="refused",
+        observer="membership",
     ),
     events.RingBroken(
-        worker="n1-0", incarnation=4, generation=2, step=41, peer="n3-0", side="previous", error="ECONNRESET"
+        worker="n1-0",
+        incarnation=4,
+        generation=2,
+        step=41,
+        peer="n3-0",
+        side="previous",
+        error="ECONNRESET",
     ),
     events.RingLinked(
         worker="n1-0",
@@ -249,8 +305,15 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         mode="restart",
         first_generation=2,
     ),
-    events.TargetsSet(run="r1", targets={"n1": 2, "n2": 0}, reason="scaled to 2 workers", decided_by="membership-1"),
-    events.WorkerRefused(worker="n4-0", incarnation=1, reason="seed is 1 here, 0 in the job", final=False),
+    events.TargetsSet(
+        run="r1",
+        targets={"n1": 2, "n2": 0},
+        reason="scaled to 2 workers",
+        decided_by="membership-1",
+    ),
+    events.WorkerRefused(
+        worker="n4-0", incarnation=1, reason="seed is 1 here, 0 in the job", final=False
+    ),
     events.ShardsPlanned(generation=3, version=2, slots=8, ranges=_RANGES, reason="n2-0 is slower"),
     events.StepsCommitted(
         run="r1",
@@ -268,7 +331,11 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         seconds=0.25,
         metrics={"accuracy": 0.5},
         dead=1,
-        orders=(events.OrderDrawn(run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49),),
+        orders=(
+            events.OrderDrawn(
+                run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49
+            ),
+        ),
     ),
     events.StepNotFinite(
         run="r1",
@@ -279,10 +346,20 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         steps=4,
     ),
     events.CheckpointRequested(at_step=100, reason="before maintenance"),
-    events.CheckpointCommitted(checkpoint="c7", step=100, path="/data/ckpt/c7", bytes=2**40, seconds=1.5, parent="c6"),
-    events.CheckpointFailed(checkpoint="c8", reason="no space left on device", step=200, worker="n2-0"),
+    events.CheckpointCommitted(
+        checkpoint="c7", step=100, path="/data/ckpt/c7", bytes=2**40, seconds=1.5, parent="c6"
+    ),
+    events.CheckpointFailed(
+        checkpoint="c8", reason="no space left on device", step=200, worker="n2-0"
+    ),
     events.CheckpointRestored(
-        run="r2", checkpoint="c7", step=100, worker="n1-0", generation=4, chain=_BIG, skipped=("c8: no manifest",)
+        run="r2",
+        checkpoint="c7",
+        step=100,
+        worker="n1-0",
+        generation=4,
+        chain=_BIG,
+        skipped=("c8: no manifest",),
     ),
     events.CheckpointDeleted(checkpoint="c6", reason="only 5 are kept"),
     events.EvaluationPart(
@@ -292,7 +369,12 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         worker="n2-0",
         generation=3,
         scores=(
-            events.Scores(names=("accuracy", "loss"), numbers=(4, 7), sums=(3.0, 0.5, 4.0, 0.25), weights=(4.0,) * 4),
+            events.Scores(
+                names=("accuracy", "loss"),
+                numbers=(4, 7),
+                sums=(3.0, 0.5, 4.0, 0.25),
+                weights=(4.0,) * 4,
+            ),
         ),
     ),
     events.EvaluationFinished(
@@ -314,7 +396,9 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         first="n1-0",
         detail="loss is 0.25 in the first result, but 0.5 in the second",
     ),
-    events.AlertSilenced(alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"),
+    events.AlertSilenced(
+        alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"
+    ),
     events.Alert(
         alert="worker-lost",
         subject="n3-0",
@@ -351,7 +435,9 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
     events.NodeUnhealthy(node="n1", run="r1", error="exited with code 1", output="GPU 3 is lost"),
     events.NodeResizing(node="n1", run="r1", generation=3, ranks=0),
-    events.GrowthDeferred(run="r1", generation=3, nodes=("n2",), reason="more nodes may arrive", until=12.5),
+    events.GrowthDeferred(
+        run="r1", generation=3, nodes=("n2",), reason="more nodes may arrive", until=12.5
+    ),
     events.SizeLimited("r1", 3, "keeping 1 spare node: --nnodes 2,4 does not allow 3 nodes"),
     events.ResizePlanned(run="r1", generation=3, layout=(("n2", 8),), ready=True),
     events.NodePrepared(node="n2", run="r1", generation=3, layout=(("n2", 8),)),
@@ -364,8 +450,12 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     ),
     events.ReductionServerJoined(run="r1", server="n4-rs0", address="127.0.0.1:4713", pid=73),
     events.ReductionServerLeft(run="r1", server="n4-rs0", address="127.0.0.1:4713"),
-    events.ReductionSelected(run="r1", shares={"n4-rs0": 1.0}, bandwidth={"n4-rs0": 1.25e9}, reason="it is faster"),
-    events.ServerHeartbeat(server="n4-rs0", address="127.0.0.1:4713", draining=True, workers=2, chunks=64),
+    events.ReductionSelected(
+        run="r1", shares={"n4-rs0": 1.0}, bandwidth={"n4-rs0": 1.25e9}, reason="it is faster"
+    ),
+    events.ServerHeartbeat(
+        server="n4-rs0", address="127.0.0.1:4713", draining=True, workers=2, chunks=64
+    ),
 )
 STABLE_SAMPLES = tuple(sample for sample in SAMPLES if isinstance(sample, events.STABLE_EVENTS))
 

@@ -1,4 +1,6 @@
-"""Describes the files that a training script has saved, so that two runs can be compared bit for bit."""
+"""Describes the files that a training script has saved, so that two runs can be compared bit for
+bit.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,14 @@ def saved_files(directory: Path) -> dict[str, dict[str, str]]:
 
     Other content is ignored, because logs and training state contain times and absolute paths.
     """
-    files = (file for file in directory.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
+    files = (
+        file for file in directory.rglob("*") if file.is_file() and "__pycache__" not in file.parts
+    )
     return {
         # Lightning's checkpoints use absolute paths as dictionary keys.
-        str(file.relative_to(directory)): {key.replace(str(directory), ""): one for key, one in _digests(file).items()}
+        str(file.relative_to(directory)): {
+            key.replace(str(directory), ""): one for key, one in _digests(file).items()
+        }
         for file in files
     }
 

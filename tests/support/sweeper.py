@@ -1,7 +1,8 @@
 """Kills the processes that a test run leaves behind, however pytest ends.
 
-Jobs run in their own sessions, so Ctrl-C does not reach them, and an interrupted pytest may skip its fixtures' cleanup.
-All descendants of pytest inherit a mark in their environment. The sweeper kills them when its standard input closes.
+Jobs run in their own sessions, so Ctrl-C does not reach them, and an interrupted pytest may skip
+its fixtures' cleanup. All descendants of pytest inherit a mark in their environment. The sweeper
+kills them when its standard input closes.
 """
 
 from __future__ import annotations
@@ -18,10 +19,16 @@ _VARIABLE = "TEST_RUN_MARK"
 
 
 def start() -> subprocess.Popen[bytes]:
-    """Start a sweeper for the processes that this process starts from now on. The caller must keep the result."""
+    """Start a sweeper for the processes that this process starts from now on.
+
+    The caller must keep the result.
+    """
     mark = secrets.token_hex(8)
     sweeper = subprocess.Popen(
-        [sys.executable, "-I", __file__, mark], stdin=subprocess.PIPE, env={}, start_new_session=True
+        [sys.executable, "-I", __file__, mark],
+        stdin=subprocess.PIPE,
+        env={},
+        start_new_session=True,
     )
     # A forked child that outlives its test must not keep the pipe open.
     os.register_at_fork(after_in_child=sweeper.stdin.close)
@@ -42,5 +49,6 @@ def _kill_marked(entry: bytes) -> bool:
 
 if __name__ == "__main__":
     sys.stdin.read()
-    while _kill_marked(f"{_VARIABLE}={sys.argv[1]}".encode()):  # A supervisor may have restarted a child meanwhile.
+    # A supervisor may have restarted a child meanwhile.
+    while _kill_marked(f"{_VARIABLE}={sys.argv[1]}".encode()):
         pass

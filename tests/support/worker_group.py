@@ -1,4 +1,5 @@
-"""Runs real worker processes against a real broker, with membership changes that the test publishes itself.
+"""Runs real worker processes against a real broker, with membership changes that the test publishes
+itself.
 
 Example:
     with WorkerGroup(endpoint, directory, "support.cases:train", case="digits") as group:
@@ -9,9 +10,10 @@ Example:
         group.world("w0")
         results = group.finish("w0")  # The script's return value, by worker.
 
-The script is given as `module:function` and called as `function(ring, gate, **options)` inside `with reknit.join(…) as
-ring`. With the option `joins=False`, it is called as `function(gate, **options)` and must join by itself. It must be
-importable, because workers are forked from a forkserver that has preloaded torch, not from the test process.
+The script is given as `module:function` and called as `function(ring, gate, **options)` inside
+`with reknit.join(…) as ring`. With the option `joins=False`, it is called as
+`function(gate, **options)` and must join by itself. It must be importable, because workers are
+forked from a forkserver that has preloaded torch, not from the test process.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ from support.timeouts import TIMEOUT
 
 
 class Gate:
-    """Lets a test block a training script at chosen points. It uses files, so it works across processes.
+    """Lets a test block a training script at chosen points.
+
+    It uses files, so it works across processes.
 
     Args:
         directory: The directory of the worker group.
@@ -57,12 +61,16 @@ class Gate:
         self.directory, self._worker, self._at = directory, worker, at
 
     def hold_if_requested(self, step: int, number: int) -> None:
-        """Block until `WorkerGroup.go` is called, if the test has requested a hold at this micro-batch."""
+        """Block until `WorkerGroup.go` is called, if the test has requested a hold at this
+        micro-batch.
+        """
         if (step, number) == self._at:
             self.hold("gate")
 
     def hold(self, name: str) -> None:
-        """Signal that the worker has reached the named point, and block until `WorkerGroup.go` is called."""
+        """Signal that the worker has reached the named point, and block until `WorkerGroup.go` is
+        called.
+        """
         (self.directory / f"{name}.{self._worker}.held").touch()
         while not (self.directory / f"{name}.{self._worker}.go").exists():
             time.sleep(0.002)
@@ -100,9 +108,15 @@ class WorkerGroup:
         self.bus.start()
         self.bus.follow(self.events.append, job=self.job)
         self.bus.call(
-            lambda bus: bus.subscribe_heartbeats(lambda _job, heartbeat: self._on_heartbeat(heartbeat), job=self.job)
+            lambda bus: bus.subscribe_heartbeats(
+                lambda _job, heartbeat: self._on_heartbeat(heartbeat), job=self.job
+            )
         )
-        self.publish(JobSubmitted(run=self.run, script=self.script, stuck_after=self.options.get("stuck_after", 120.0)))
+        self.publish(
+            JobSubmitted(
+                run=self.run, script=self.script, stuck_after=self.options.get("stuck_after", 120.0)
+            )
+        )
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -117,13 +131,23 @@ class WorkerGroup:
             self.heartbeats[heartbeat.worker] = heartbeat
 
     def until(self, condition: Callable[[], object], within: float = TIMEOUT) -> None:
-        """Poll until `condition()` is truthy. Fail as soon as all workers have exited and their events have arrived."""
+        """Poll until `condition()` is truthy.
+
+        Fail as soon as all workers have exited and their events have arrived.
+        """
         deadline = time.monotonic() + within
         while not condition():
-            if not any(process.is_alive() for process in self.processes.values()) and self._has_all_events():
-                assert condition(), f"all workers exited while the test was waiting\n{self.diagnostics()}"
+            if (
+                not any(process.is_alive() for process in self.processes.values())
+                and self._has_all_events()
+            ):
+                assert condition(), (
+                    f"all workers exited while the test was waiting\n{self.diagnostics()}"
+                )
                 return
-            assert time.monotonic() < deadline, f"timed out after {within:g} s\n{self.diagnostics()}"
+            assert time.monotonic() < deadline, (
+                f"timed out after {within:g} s\n{self.diagnostics()}"
+            )
             time.sleep(0.003)
 
     def _has_all_events(self) -> bool:
@@ -133,7 +157,9 @@ class WorkerGroup:
 
     # Workers
 
-    def start(self, *names: str, hold: dict[str, tuple[int, int]] | None = None, **options: Any) -> None:
+    def start(
+        self, *names: str, hold: dict[str, tuple[int, int]] | None = None, **options: Any
+    ) -> None:
         """Start workers and wait until they have registered."""
         for name in names:
             self._incarnations[name] = self._incarnations.get(name, 0) + 1
@@ -145,7 +171,9 @@ class WorkerGroup:
                 worker=name,
                 incarnation=self._incarnations[name],
                 secret="secret",
-                checkpoint_dir=str(self.directory / "checkpoints") if self.options.get("checkpoints") else "",
+                checkpoint_dir=str(self.directory / "checkpoints")
+                if self.options.get("checkpoints")
+                else "",
                 transport=self.transport,
                 gradient_dtype=self.gradient_dtype,
                 overlap=self.overlap,
@@ -155,7 +183,13 @@ class WorkerGroup:
             at = (hold or {}).get(name)
             process = self._context.Process(
                 target=_run_worker,
-                args=(to_env(context), str(self.directory), self.script, at, self.options | options),
+                args=(
+                    to_env(context),
+                    str(self.directory),
+                    self.script,
+                    at,
+                    self.options | options,
+                ),
                 name=name,
                 daemon=True,
             )
@@ -195,7 +229,9 @@ class WorkerGroup:
             (self.directory / f"{point}.{name}.wanted").touch()
 
     def finish(self, *names: str, within: float = TIMEOUT) -> dict[str, Any]:
-        """Wait until the scripts of these workers have returned, and return their results by worker."""
+        """Wait until the scripts of these workers have returned, and return their results by
+        worker.
+        """
 
         def done() -> bool:
             for name in names:
@@ -218,7 +254,8 @@ class WorkerGroup:
             process = self.processes[name]
             if process.exitcode not in (None, 0):
                 raise AssertionError(
-                    f"{name} exited with code {process.exitcode}\n{self.failure(name)}\n{self.diagnostics()}"
+                    f"{name} exited with code "
+                    f"{process.exitcode}\n{self.failure(name)}\n{self.diagnostics()}"
                 )
         return True
 
@@ -242,7 +279,11 @@ class WorkerGroup:
                 )
             )
         world = WorldChanged(
-            generation=self.generation, run=self.run, status="running", members=tuple(members), planned=planned
+            generation=self.generation,
+            run=self.run,
+            status="running",
+            members=tuple(members),
+            planned=planned,
         )
         self.worlds.append(world)
         self.publish(world)
@@ -250,12 +291,16 @@ class WorkerGroup:
     def pause(self) -> None:
         """Publish a new generation that is paused and has no members."""
         self.generation += 1
-        world = WorldChanged(generation=self.generation, run=self.run, status="paused", awaiting="workers")
+        world = WorldChanged(
+            generation=self.generation, run=self.run, status="paused", awaiting="workers"
+        )
         self.worlds.append(world)
         self.publish(world)
 
     def join(self, name: str, *others: str, **more: Any) -> None:
-        """Start a worker, wait until it has synced, and publish a generation of `others` followed by that worker."""
+        """Start a worker, wait until it has synced, and publish a generation of `others` followed
+        by that worker.
+        """
         self.start(name, **more)
         process = self.processes[name]
         self.until(lambda: self.caught_up(name) or not process.is_alive())
@@ -264,7 +309,10 @@ class WorkerGroup:
 
     def caught_up(self, name: str) -> bool:
         """Return whether the worker's current incarnation has reported that it has caught up."""
-        return any(e.worker == name and e.incarnation >= self._incarnations[name] for e in self.of(WorkerCaughtUp))
+        return any(
+            e.worker == name and e.incarnation >= self._incarnations[name]
+            for e in self.of(WorkerCaughtUp)
+        )
 
     # Events
 
@@ -278,21 +326,29 @@ class WorkerGroup:
 
     def diagnostics(self) -> str:
         """Return the worker states, recent events and tracebacks, for use in failure messages."""
-        states = [f"{n}: exit {p.exitcode}, {self.heartbeats.get(n)}" for n, p in self.processes.items()]
+        states = [
+            f"{n}: exit {p.exitcode}, {self.heartbeats.get(n)}" for n, p in self.processes.items()
+        ]
         kinds = [f"{r.seq} {r.source} {type(r.event).__name__}" for r in list(self.events)[-40:]]
         failed = [self.failure(n) for n in self.processes]
         return "\n".join([*states, *kinds, *failed])
 
 
 def server() -> ForkServerContext:
-    """Return the forkserver context for workers, which preloads the modules that the scripts need."""
+    """Return the forkserver context for workers, which preloads the modules that the scripts
+    need.
+    """
     context = multiprocessing.get_context("forkserver")
     # Creating the first optimizer in a process imports torch._dynamo, which takes seconds.
-    context.set_forkserver_preload(["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"])
+    context.set_forkserver_preload(
+        ["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"]
+    )
     return context
 
 
-def _run_worker(context: str, directory: str, script: str, at: tuple[int, int] | None, options: dict[str, Any]) -> None:
+def _run_worker(
+    context: str, directory: str, script: str, at: tuple[int, int] | None, options: dict[str, Any]
+) -> None:
     """Run the script in a worker process, and write its result or traceback to a file."""
     import torch
 
@@ -321,7 +377,8 @@ def _run_worker(context: str, directory: str, script: str, at: tuple[int, int] |
     except BaseException:
         (path / f"{name}.failed").write_text(traceback.format_exc())
         if (session := current_session.current()) is not None and session.bus is not None:
-            session.bus.close(5.0)  # Flush as a real worker does, because `worker.failed` may still be in the outbox.
+            # Flush as a real worker does, because `worker.failed` may still be in the outbox.
+            session.bus.close(5.0)
         raise
 
 

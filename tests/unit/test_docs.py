@@ -1,4 +1,6 @@
-"""Static checks that the documentation matches the code. tests/e2e/examples/test_docs.py runs the examples."""
+"""Static checks that the documentation matches the code. tests/e2e/examples/test_docs.py runs the
+examples.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +16,21 @@ from reknit.cli.app import application
 from support.documentation import ROOT, CodeBlock, code_blocks
 
 SOURCE_DIRECTORIES = ("src", "services", "worker", "tests", "bench", "examples", "infra")
-SOURCE_SUFFIXES = {".py", ".js", ".html", ".md", ".yaml", ".yml", ".conf", ".sbatch", ".service", ".toml"}
+SOURCE_SUFFIXES = {
+    ".py",
+    ".js",
+    ".html",
+    ".md",
+    ".yaml",
+    ".yml",
+    ".conf",
+    ".sbatch",
+    ".service",
+    ".toml",
+}
 SHELL_OPERATORS = {";", "&", "&&", "|", "||", "(", ")", "<", ">", ">>"}
-# A command can follow one of these words, as in `srun reknit run` and `kubectl exec POD -- reknit status`.
+# A command can follow one of these words, as in `srun reknit run` and
+# `kubectl exec POD -- reknit status`.
 COMMAND_PREFIXES = {"$", "--", "exec", "srun", "sudo", "nohup"}
 
 
@@ -36,14 +50,20 @@ def reknit_commands(script: str) -> Iterator[list[str]]:
         words = [";", *lexer, ";"]
         for index, word in enumerate(words):
             previous = words[index - 1]
-            if word == "reknit" and (previous in SHELL_OPERATORS | COMMAND_PREFIXES or re.match(r"\w+=", previous)):
+            if word == "reknit" and (
+                previous in SHELL_OPERATORS | COMMAND_PREFIXES or re.match(r"\w+=", previous)
+            ):
                 end = next(i for i in range(index, len(words)) if words[i] in SHELL_OPERATORS)
                 yield words[index + 1 : end]
 
 
 def unknown_words(command: Any, arguments: list[str]) -> list[str]:
     """Return the subcommands and options in ``arguments`` that the typer command does not have."""
-    options = {name: parameter for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+    options = {
+        name: parameter
+        for parameter in command.params
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
     unknown = []
     remaining = iter(arguments)
     for word in remaining:
@@ -57,7 +77,9 @@ def unknown_words(command: Any, arguments: list[str]) -> list[str]:
             elif not option.is_flag and not has_value:
                 next(remaining, None)
         elif subcommands := getattr(command, "commands", None):
-            return unknown + (unknown_words(subcommands[word], list(remaining)) if word in subcommands else [word])
+            return unknown + (
+                unknown_words(subcommands[word], list(remaining)) if word in subcommands else [word]
+            )
         elif command.name == "run":
             break  # The remaining arguments belong to the user's script.
     return unknown
@@ -72,7 +94,11 @@ def test_shell_blocks_use_existing_commands_and_options(cli: Any) -> None:
     blocks = code_blocks("bash", "sh", "shell", "console")
     commands = [(block, arguments) for block in blocks for arguments in reknit_commands(block.code)]
     assert commands
-    assert [f"{block}: {word}" for block, arguments in commands for word in unknown_words(cli, arguments)] == []
+    assert [
+        f"{block}: {word}"
+        for block, arguments in commands
+        for word in unknown_words(cli, arguments)
+    ] == []
 
 
 @pytest.mark.parametrize(
@@ -81,18 +107,26 @@ def test_shell_blocks_use_existing_commands_and_options(cli: Any) -> None:
         ("reknit missing --job demo", ["missing"]),
         ("reknit checkpoints missing", ["missing"]),
         ("A=1 reknit status --job demo --missing  # --comment", ["--missing"]),
-        ("srun reknit run --host $(hostname -I) \\\n  --missing=1 train.py --script-option", ["--missing"]),
+        (
+            "srun reknit run --host $(hostname -I) \\\n  --missing=1 train.py --script-option",
+            ["--missing"],
+        ),
         ("kubectl -n reknit get pods && reknit status | grep --count demo", []),
     ],
 )
 def test_command_check_reports_unknown_words(cli: Any, script: str, expected: list[str]) -> None:
-    assert [word for arguments in reknit_commands(script) for word in unknown_words(cli, arguments)] == expected
+    assert [
+        word for arguments in reknit_commands(script) for word in unknown_words(cli, arguments)
+    ] == expected
 
 
 def test_pages_mentioned_in_the_code_exist() -> None:
     files = [ROOT / "Makefile", ROOT / "pyproject.toml"]
     files += [
-        path for name in SOURCE_DIRECTORIES for path in (ROOT / name).rglob("*") if path.suffix in SOURCE_SUFFIXES
+        path
+        for name in SOURCE_DIRECTORIES
+        for path in (ROOT / name).rglob("*")
+        if path.suffix in SOURCE_SUFFIXES
     ]
     missing = {
         f"{file.relative_to(ROOT)}: {page}"

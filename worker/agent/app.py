@@ -1,7 +1,7 @@
 """The event loop of the agent process.
 
-`Agent` turns events, signals and process exits into inputs of `decision.decide`, and carries out the resulting
-actions.
+`Agent` turns events, signals and process exits into inputs of `decision.decide`, and carries out
+the resulting actions.
 """
 
 from __future__ import annotations
@@ -105,15 +105,21 @@ _PREPARING_STANDBY_CHECK = 0.25
 _STANDBY_CHECK = 1.0
 _FLUSH_SECONDS = 5.0
 _RECOVERY_HEAD_START = 0.15
-"""Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the survivors."""
+"""Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
+survivors.
+"""
 _SLOW_LOADING = 30.0
 
 
 class Agent:
     """The per-node process manager that starts, monitors and stops the node's workers."""
 
-    def __init__(self, context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> None:
-        self._context, self._forkserver, self._display = context, forkserver, display
+    def __init__(
+        self, context: AgentContext, forkserver: Forkserver, display: Console, threads: int
+    ) -> None:
+        self._context = context
+        self._forkserver = forkserver
+        self._display = display
         self._process = psutil.Process()
         self._seen = SeenTracebacks()
         self._threads = threads
@@ -122,7 +128,9 @@ class Agent:
         self._subscribed: set[str] = set()
         self._orphan_killer = OrphanKiller()
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
-        self._logs = WorkerLogs(Path(context.log_dir) if context.log_dir else None, context.log_bytes or None)
+        self._logs = WorkerLogs(
+            Path(context.log_dir) if context.log_dir else None, context.log_bytes or None
+        )
         self._state_directory_problem: str | None = None
         self._resources = measure_resources((), context.memory_bytes)
         self._snapshots = SnapshotStore(context)
@@ -131,12 +139,15 @@ class Agent:
         self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
         self._process_states: dict[str, str] = {}
         preset = None if context.gossip == "off" else TRAIN
-        self._gossip = GossipTransport(context.node, preset, secret=context.secret, changed=self._on_gossip)
+        self._gossip = GossipTransport(
+            context.node, preset, secret=context.secret, changed=self._on_gossip
+        )
         self._gossip.use_key(context.endpoint.key, context.job)
         self._tasks = Tasks()
         self._forking = asyncio.Lock()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
-        self._event_log = ""  # The incarnation of the event log with which this agent has registered.
+        # The incarnation of the event log with which this agent has registered.
+        self._event_log = ""
         self._spec = JobSubmitted(run="", script="")
         self._world: WorldChanged | None = None
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
@@ -151,7 +162,9 @@ class Agent:
                 self._fork_standby,
                 self._share,
                 functools.partial(forkserver.has_shared, ready=True),
-                lambda event: self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}")),
+                lambda event: self._post(
+                    Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}")
+                ),
                 self._report,
             ),
         )
@@ -193,7 +206,10 @@ class Agent:
                 ticker = asyncio.create_task(self._tick(startup.result()))
             end = await self._ended
             if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
-                self._report(f"the broker is unavailable: {self._bus.unsent} events of this node were not published")
+                self._report(
+                    f"the broker is unavailable: {self._bus.unsent} events of this node were not "
+                    "published"
+                )
         finally:
             for part in (self._gossip, self._deaths, self._bandwidth):
                 part.close()
@@ -212,7 +228,9 @@ class Agent:
         context = self._context
         if context.health_port:
             self._tasks.start(
-                endpoints.serve_probes(context.host, context.health_port, lambda: self._state, self._report)
+                endpoints.serve_probes(
+                    context.host, context.health_port, lambda: self._state, self._report
+                )
             )
         await self._ranks.find_cpus()
         if context.mode != "ring":
@@ -236,7 +254,12 @@ class Agent:
         self._state = replace(self._state, joined=seq)
         self._update_last_will(seq)
         await self._start_gossip(bus, seq)
-        await bus.follow(self._on_event, job=context.job, areas=subscriptions.for_agent(context.mode), abridged=True)
+        await bus.follow(
+            self._on_event,
+            job=context.job,
+            areas=subscriptions.for_agent(context.mode),
+            abridged=True,
+        )
         self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())
@@ -245,7 +268,11 @@ class Agent:
     async def _start_gossip(self, bus: Bus, seq: int) -> None:
         """Start to gossip with an epoch above that of the node's earlier agents, including those of earlier logs."""
         latest = await bus.last(self._context.job, JobSubmitted) if self._gossip.address else None
-        base = latest.event.generation_base if latest is not None and isinstance(latest.event, JobSubmitted) else 0
+        base = (
+            latest.event.generation_base
+            if latest is not None and isinstance(latest.event, JobSubmitted)
+            else 0
+        )
         self._gossip.start((base << 16) + seq)
 
     def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
@@ -260,7 +287,9 @@ class Agent:
             labels=context.labels,
             gossip=self._gossip.address,
             probe=self._bandwidth.open(),
-            liveness=join(*self._liveness.sockets[0].getsockname()[:2]) if self._liveness is not None else "",
+            liveness=join(*self._liveness.sockets[0].getsockname()[:2])
+            if self._liveness is not None
+            else "",
             identity=context.identity,
             capacity=worker_capacity(self._threads),
             again=again,
@@ -286,7 +315,8 @@ class Agent:
             case WorldChanged(run=context.run):
                 if self._world is None or event.generation >= self._world.generation:
                     self._world = event
-                # Ranks that were started on the other side of a partition must not commit in this log's term.
+                # Ranks that were started on the other side of a partition must not commit in this
+                # log's term.
                 if event.generation == self._ranks.generation:
                     self._ranks.use_event_log(self._event_log)
 
@@ -316,29 +346,39 @@ class Agent:
         self._bandwidth.on_event(event)
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
-        self._dispatch(EventReceived(received.event, received.seq, time.monotonic(), self._bus.ahead))
+        self._dispatch(
+            EventReceived(received.event, received.seq, time.monotonic(), self._bus.ahead)
+        )
 
     async def _subscribe_heartbeats(self, worker: str) -> None:
         """Subscribe to the heartbeats of one worker on this node."""
         if worker not in self._subscribed and self._bus is not None:
             self._subscribed.add(worker)
-            await self._bus.subscribe_heartbeats(self._on_heartbeat, job=self._context.job, member=worker)
+            await self._bus.subscribe_heartbeats(
+                self._on_heartbeat, job=self._context.job, member=worker
+            )
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
-        if isinstance(heartbeat, WorkerHeartbeat) and (running := self._running.get(heartbeat.worker)) is not None:
+        if (
+            isinstance(heartbeat, WorkerHeartbeat)
+            and (running := self._running.get(heartbeat.worker)) is not None
+        ):
             running.step = max(running.step, heartbeat.step)
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _forward_signal(self, number: int) -> None:
         """Forward a signal to each worker whose training script has installed a handler for it."""
         pids = self._pids()
-        unhandled = [worker for worker, pid in pids.items() if not procfs.handles_signal(pid, number)]
+        unhandled = [
+            worker for worker, pid in pids.items() if not procfs.handles_signal(pid, number)
+        ]
         for worker in pids.keys() - unhandled:
             self._running[worker].signal(number)
         if unhandled:
             name = signal.Signals(number).name
             self._report(
-                f"{name} was not forwarded to {', '.join(unhandled)}, because the script has no handler for it"
+                f"{name} was not forwarded to {', '.join(unhandled)}, because the script has no "
+                "handler for it"
             )
 
     def _on_signal(self, number: int) -> None:
@@ -350,13 +390,16 @@ class Agent:
         self._dispatch(Signaled(number, time.monotonic()))
 
     async def _tick(self, bus: Bus) -> None:
-        count, contact = 0, OutageReporter()
+        count = 0
+        contact = OutageReporter()
         interval = INTERVAL if self._context.mode == "ring" else RESTART_MODE_INTERVAL
         while True:
             await _sleep_until_multiple_of(interval)
             count += 1
             samples = {
-                w: sample for w, r in self._running.items() if (sample := procfs.sample(r.handle.pid)) is not None
+                w: sample
+                for w, r in self._running.items()
+                if (sample := procfs.sample(r.handle.pid)) is not None
             }
             if (changed := self._saver.poll(self._running, time.monotonic())) is not None:
                 self._dispatch(changed)
@@ -366,7 +409,9 @@ class Agent:
             self._report_state_directory()
             if count % round(_OBSERVE_SECONDS / interval) == 1:
                 self._orphan_killer.observe(self._pids(), self._forkserver.guard)
-                self._resources = measure_resources(self._pids().values(), self._context.memory_bytes)
+                self._resources = measure_resources(
+                    self._pids().values(), self._context.memory_bytes
+                )
             self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
             self._process_states = {worker: sample.letter for worker, sample in samples.items()}
             if message := contact.poll(bus.connected, time.monotonic()):
@@ -388,7 +433,10 @@ class Agent:
         return max(steps, default=0) if len(steps) == len(self._forked) else None
 
     async def _maintain_standbys(self) -> None:
-        """Keep the standbys up to date. This is not part of a tick, because a fork may wait for an import of torch."""
+        """Keep the standbys up to date.
+
+        This is not part of a tick, because a fork may wait for an import of torch.
+        """
         total = self._context.memory_bytes or total_memory()
 
         def free_bytes() -> int:
@@ -404,7 +452,11 @@ class Agent:
             self._report_standbys()
             shared = self._standbys.shared_modules
             is_outdated = any(process.shared != shared for process in self._forked.values())
-            if is_outdated and not self._state.attempt and self._forkserver.has_shared(shared, ready=True):
+            if (
+                is_outdated
+                and not self._state.attempt
+                and self._forkserver.has_shared(shared, ready=True)
+            ):
                 self._dispatch(Preloaded(time.monotonic()))
             await _sleep_until_multiple_of(
                 _PREPARING_STANDBY_CHECK if self._standbys.status == "preparing" else _STANDBY_CHECK
@@ -414,7 +466,9 @@ class Agent:
     def _report_standbys(self) -> None:
         if self._context.mode != "ring":
             are_ready = self._standbys.status != "preparing"
-            self._dispatch(StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready))
+            self._dispatch(
+                StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
+            )
 
     def _share(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver for some modules in the background, unless it exists."""
@@ -445,7 +499,8 @@ class Agent:
             progress=self._ranks.progress(),
         )
         self._bandwidth.measure(heartbeat.rtt)
-        if bus.event_log_id == self._event_log:  # Otherwise a node of another run may have the same name.
+        # Otherwise a node of another run may have the same name.
+        if bus.event_log_id == self._event_log:
             await bus.send_heartbeat(self._context.job, heartbeat)
 
     def _on_gossip(self, event: GossipEvent) -> None:
@@ -472,10 +527,13 @@ class Agent:
         self._running.pop(worker, None)
         self._forked.pop(worker).imports.close()
         self._dispatch(exited)
-        # Kill orphans after the exit is published and before the replacement is forked by another task.
+        # Kill orphans after the exit is published and before the replacement is forked by another
+        # task.
         has_survivors = self._state.training_mode == "ring" and code != 0 and bool(self._running)
         delay = _RECOVERY_HEAD_START if has_survivors and not self._is_leaving() else 0.0
-        self._orphan_killer.start(worker, running.handle.pid, self._pids(), self._forkserver.guard, delay=delay)
+        self._orphan_killer.start(
+            worker, running.handle.pid, self._pids(), self._forkserver.guard, delay=delay
+        )
         self._tasks.start(self._clean_up_worker(worker, running))
 
     # ----------------------------------------------------------------------------------------------------- actions
@@ -520,7 +578,9 @@ class Agent:
         state = self._state
         record = state.record(worker)
         assert record is not None
-        request = agent_channel.StopRequested(state.mode != "running", record.deadline, state.saving.checkpoint_seconds)
+        request = agent_channel.StopRequested(
+            state.mode != "running", record.deadline, state.saving.checkpoint_seconds
+        )
         self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
 
     def _create_saver(self) -> Saver:
@@ -545,7 +605,8 @@ class Agent:
                 self._forkserver.check_not_lost()
                 return await asyncio.to_thread(self._forkserver.fork_with_torch, main)
 
-        return await asyncio.shield(fork())  # A cancellation must not release the lock while the thread is forking.
+        # A cancellation must not release the lock while the thread is forking.
+        return await asyncio.shield(fork())
 
     async def _recover_forkserver(self) -> None:
         """Replace the forkserver if it has died. The caller holds the lock."""
@@ -556,7 +617,9 @@ class Agent:
     def _start_ranks(self, action: StartRanks) -> None:
         self._ranks.use_event_log(self._event_log)
         if action.serve_store and (listener := self._ranks.store_socket(action.world)) is not None:
-            if self._context.seed >= 0 or not (self._context.preload or self._context.ranks.no_python):
+            if self._context.seed >= 0 or not (
+                self._context.preload or self._context.ranks.no_python
+            ):
                 self._share(TORCH)  # No recorder will see the import of torch.
             self._store_start = asyncio.create_task(self._fork_store(listener))
             self._store_start.add_done_callback(lambda _: listener.close())
@@ -575,20 +638,25 @@ class Agent:
             return
         nodes = [member.node for member in world.members]
         workers = [member.worker for member in world.members if member.node == self._context.node]
-        # Scripts give rank 0 extra work, so other nodes use what its node and the last one have in common.
+        # Scripts give rank 0 extra work, so other nodes use what its node and the last one have in
+        # common.
         publish = self._context.node in (nodes[0], nodes[-1])
         for worker, role in self._ranks.roles(nodes, workers).items():
-            self._standbys.start_recording(worker, role, self._forked[worker].imports, publish=publish)
+            self._standbys.start_recording(
+                worker, role, self._forked[worker].imports, publish=publish
+            )
 
     async def _fork_store(self, listener: socket.socket) -> None:
         if not self._forkserver.has_shared(TORCH, ready=False):
-            await readable(listener)  # A script that never connects should not pay for an import of torch.
+            # A script that never connects should not pay for an import of torch.
+            await readable(listener)
         async with self._forking:
             try:
                 self._store = await asyncio.to_thread(
                     self._forkserver.fork_with_torch, functools.partial(serve_store, listener)
                 )
-            except (OSError, EOFError) as error:  # The ranks would wait for the store until their timeout.
+            except (OSError, EOFError) as error:
+                # The ranks would wait for the store until their timeout.
                 self._do(End(1, f"failed to start the TCPStore process: {error}"))
 
     async def _stop_store(self) -> None:
@@ -596,7 +664,9 @@ class Agent:
         if self._store_start is not None:
             self._store_start.cancel()  # It is not forking, because the caller holds the lock.
             await asyncio.wait([self._store_start])
-        store, self._store, self._store_start = self._store, None, None
+        store = self._store
+        self._store = None
+        self._store_start = None
         if store is not None:
             store.kill()
             await asyncio.to_thread(store.join, _FLUSH_SECONDS)
@@ -613,7 +683,9 @@ class Agent:
 
     def _on_dying(self, worker: str, running: WorkerProcess) -> None:
         if not running.ended:
-            rest = {w: r.handle.pid for w, r in self._running.items() if w != worker and not r.ended}
+            rest = {
+                w: r.handle.pid for w, r in self._running.items() if w != worker and not r.ended
+            }
             others = tuple(w for w, pid in rest.items() if procfs.is_terminating(pid))
             self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
 
@@ -621,37 +693,58 @@ class Agent:
         worker = action.worker
         # In restart mode, the process may get the device of any previous rank.
         if left := await self._orphan_killer.gone(worker if self._context.mode == "ring" else None):
-            self._dispatch(ForkFailed(worker, f"PID {min(left)} may still hold its device", time.monotonic()))
+            self._dispatch(
+                ForkFailed(worker, f"PID {min(left)} may still hold its device", time.monotonic())
+            )
             return
         async with self._forking:
             await self._recover_forkserver()
             is_rank = self._state.training_mode != "ring"
             if not self._state.attempt:
                 await self._stop_store()
-            incarnation = next_incarnation(time.time_ns() // 1_000_000, action.attempt, action.last_incarnation)
+            incarnation = next_incarnation(
+                time.time_ns() // 1_000_000, action.attempt, action.last_incarnation
+            )
             oom_kills = procfs.oom_kills(), procfs.machine_oom_kills()
-            spec, port = self._worker_spec(action, incarnation), None
+            spec = self._worker_spec(action, incarnation)
+            port = None
             try:
                 port = self._ranks.reserve_port(worker) if is_rank else None
-                if (process := self._standbys.take(worker, None if is_rank else action.device)) is not None:
-                    import_channel.send(process.imports, import_channel.Activate(spec.context, spec.low_priority))
+                if (
+                    process := self._standbys.take(worker, None if is_rank else action.device)
+                ) is not None:
+                    import_channel.send(
+                        process.imports, import_channel.Activate(spec.context, spec.low_priority)
+                    )
                 else:
-                    # `multiprocessing` would replace a dead forkserver with one that has no orphan guard.
+                    # `multiprocessing` would replace a dead forkserver with one that has no orphan
+                    # guard.
                     self._forkserver.check_not_lost()
                     process = await self._fork_process(spec)
             except (OSError, EOFError) as error:
                 if port is not None:
                     port.close()
                 self._forkserver.lost = isinstance(error, EOFError | ConnectionError)
-                self._dispatch(ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic()))
+                self._dispatch(
+                    ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic())
+                )
                 return
-        handle, line = process.handle, process.line
-        self._logs.write(worker, f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n".encode())
+        handle = process.handle
+        line = process.line
+        self._logs.write(
+            worker, f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n".encode()
+        )
         running = WorkerProcess(
-            worker, handle, ExitWatcher(line, handle.pid), self._logs, display=self._display, seen=self._seen
+            worker,
+            handle,
+            ExitWatcher(line, handle.pid),
+            self._logs,
+            display=self._display,
+            seen=self._seen,
         )
         running.oom_kills = oom_kills
-        self._running[worker], self._forked[worker] = running, process
+        self._running[worker] = running
+        self._forked[worker] = process
         self._deaths.forked(worker, handle.pid, line)
         self._tasks.start(self._subscribe_heartbeats(worker))
         running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
@@ -671,7 +764,9 @@ class Agent:
             incarnation,
             threads=self._threads,
             sources=self._forkserver.sources,
-            trace=self._publisher.startup_trace(action.worker) if incarnation and self._context.mode == "ring" else "",
+            trace=self._publisher.startup_trace(action.worker)
+            if incarnation and self._context.mode == "ring"
+            else "",
             memory=self._snapshots.shared_paths(),
         )
 
@@ -689,9 +784,12 @@ class Agent:
             EOFError: If the forkserver has exited.
             OSError: If no process can be created.
         """
-        context, shared = self._context, self._standbys.shared_modules
+        context = self._context
+        shared = self._standbys.shared_modules
         with ExitStack() as theirs, ExitStack() as ours:
-            waiting = asyncio.get_running_loop().call_later(_SLOW_LOADING, self._report, "still loading torch …")
+            waiting = asyncio.get_running_loop().call_later(
+                _SLOW_LOADING, self._report, "still loading torch …"
+            )
             theirs.callback(waiting.cancel)
 
             def connect() -> tuple[socket.socket, socket.socket]:
@@ -727,7 +825,8 @@ class Agent:
         left = await self._orphan_killer.gone(worker)
         if left:
             self._report(
-                f"{worker}: orphaned processes are still running after SIGKILL: PID {', '.join(map(str, sorted(left)))}"
+                f"{worker}: orphaned processes are still running after SIGKILL: PID "
+                f"{', '.join(map(str, sorted(left)))}"
             )
         running.close()
 
@@ -738,7 +837,8 @@ class Agent:
         self._standbys.close()
         if not await asyncio.to_thread(self._forkserver.stop, 2.0):
             self._report(
-                f"PID {self._forkserver.guard} not reaped: the orphan guard is still waiting for processes of this node"
+                f"PID {self._forkserver.guard} not reaped: the orphan guard is still waiting for "
+                "processes of this node"
             )
         for running in self._running.values():
             running.finish()
@@ -750,7 +850,9 @@ async def _sleep_until_multiple_of(interval: float) -> None:
     await asyncio.sleep(until_next_period(time.monotonic(), interval))
 
 
-async def supervise(context: AgentContext, forkserver: Forkserver, display: Console, threads: int) -> int:
+async def supervise(
+    context: AgentContext, forkserver: Forkserver, display: Console, threads: int
+) -> int:
     """Run an agent until its node leaves the job, and return its exit code.
 
     Raises:

@@ -1,7 +1,7 @@
 """Measures the bandwidth between nodes, which the membership service uses to order the ring.
 
-Round-trip times do not reveal a slow link. While the workers start, the agent therefore downloads a probe once from
-each of its gossip peers, one peer at a time.
+Round-trip times do not reveal a slow link. While the workers start, the agent therefore downloads a
+probe once from each of its gossip peers, one peer at a time.
 """
 
 from __future__ import annotations
@@ -50,14 +50,22 @@ class Bandwidth:
 
             with contextlib.suppress(OSError):
                 self._listener = Listener(
-                    own.job, own.node, own.secret, own.host, self._arrived, share_memory=False, tls=self._tls
+                    own.job,
+                    own.node,
+                    own.secret,
+                    own.host,
+                    self._arrived,
+                    share_memory=False,
+                    tls=self._tls,
                 )
         return self._listener.address if self._listener is not None else ""
 
     def on_event(self, event: Event) -> None:
         """Track the probe addresses of other nodes, and whether the ring is training."""
         match event:
-            case AgentJoined(run=self._context.run) if event.probe and event.host != self._context.host:
+            case AgentJoined(run=self._context.run) if (
+                event.probe and event.host != self._context.host
+            ):
                 self._due[event.node] = event.probe
             case WorldChanged(mode="ring", run=self._context.run):
                 self._quiet = event.status != "paused"
@@ -66,7 +74,10 @@ class Bandwidth:
         """Start measuring the bandwidth in the background for each given node that has not been measured yet."""
         for node in nodes:
             if not self._quiet and (address := self._due.pop(node, "")):
-                self._pool.submit(self._probe, Member(worker=node, incarnation=0, node=node, pid=0, address=address))
+                self._pool.submit(
+                    self._probe,
+                    Member(worker=node, incarnation=0, node=node, pid=0, address=address),
+                )
 
     def close(self) -> None:
         """Cancel pending bandwidth measurements and stop serving bandwidth probes."""
@@ -93,14 +104,17 @@ class Bandwidth:
 
 
 def _send(sock: socket.socket) -> None:
-    for _ in range(64):  # Send small pieces, because a TLS record is only readable once it is complete.
+    # Send small pieces, because a TLS record is only readable once it is complete.
+    for _ in range(64):
         sock.sendall(bytes(BYTES // 64))
 
 
 def _measure_rate(sock: socket.socket) -> float:
     piece = memoryview(bytearray(BYTES // 64))
-    peer_connection.receive_into(sock, piece)  # Exclude the peer's scheduling delay from the measurement.
-    start, count = time.monotonic(), 0
+    # Exclude the peer's scheduling delay from the measurement.
+    peer_connection.receive_into(sock, piece)
+    start = time.monotonic()
+    count = 0
     while not count or (count + len(piece) < BYTES and time.monotonic() - start < SECONDS):
         peer_connection.receive_into(sock, piece)
         count += len(piece)

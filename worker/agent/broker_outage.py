@@ -1,7 +1,7 @@
 """Reports dead ring workers directly to the surviving workers.
 
-This is the fallback whenever no membership change arrives: the broker may be down or electing a leader, or no
-membership service may be running. The agent does not need to know the cause.
+This is the fallback whenever no membership change arrives: the broker may be down or electing a
+leader, or no membership service may be running. The agent does not need to know the cause.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ class DeathNotices:
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
-        self._living: dict[int, tuple[str, LivenessLock]] = {}  # Worker ID and liveness lock by PID.
+        # Worker ID and liveness lock by PID.
+        self._living: dict[int, tuple[str, LivenessLock]] = {}
         self._dead: dict[ConfirmedExit, float] = {}  # Monotonic time of each death.
         self._sent: dict[tuple[Member, tuple[ConfirmedExit, ...]], Future[bool]] = {}
         self._pool = ThreadPoolExecutor(_MAX_CONNECTIONS, thread_name_prefix="death-notice")
@@ -37,7 +38,8 @@ class DeathNotices:
     def forked(self, worker: str, pid: int, line: LivenessLock | None) -> None:
         """Start tracking a new worker process, so that its death can be reported to the other workers.
 
-        A process without a liveness lock is not tracked, because its membership generation is unknown.
+        A process without a liveness lock is not tracked, because its membership generation is
+        unknown.
         """
         if line is not None:
             self._living[pid] = worker, line
@@ -55,10 +57,17 @@ class DeathNotices:
         """
         if world is None or not self._dead:
             return ""
-        self._dead = {death: since for death, since in self._dead.items() if death.generation >= world.generation}
-        due = tuple(death for death, since in self._dead.items() if time.monotonic() - since >= NOTIFY_AFTER)
+        self._dead = {
+            death: since
+            for death, since in self._dead.items()
+            if death.generation >= world.generation
+        }
+        due = tuple(
+            death for death, since in self._dead.items() if time.monotonic() - since >= NOTIFY_AFTER
+        )
         dead = bypassed_members(world, due, self._context.min_nodes)
-        before, self._sent = self._sent, {}
+        before = self._sent
+        self._sent = {}
         for member in (m for m in world.members if dead and m.worker not in dead):
             sent = before.get((member, due))
             if sent is None or (sent.done() and not sent.result()):
@@ -68,7 +77,8 @@ class DeathNotices:
             before[key].cancel()
         is_new = dead and before.keys().isdisjoint(self._sent)
         return (
-            f"no membership change arrived; notifying the other workers directly to continue without {', '.join(dead)}"
+            "no membership change arrived; notifying the other workers directly to continue "
+            f"without {', '.join(dead)}"
             if is_new
             else ""
         )
@@ -84,7 +94,12 @@ class DeathNotices:
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(
-                member, hello, context.secret, cancelled=lambda: not self._dead, made=id, tls=MutualTls.of(context)
+                member,
+                hello,
+                context.secret,
+                cancelled=lambda: not self._dead,
+                made=id,
+                tls=MutualTls.of(context),
             ) as sock,
         ):
             peer_connection.send(sock, {"deaths": msgpack_codec.encode(deaths)})

@@ -20,7 +20,8 @@ from .decision.state import State
 from .worker_logs import WorkerLogs
 
 # ---------------------------------------------------------------------------------------- Health probes (--health-port)
-# Neither probe depends on the broker. Nodes keep training during a broker outage and must not be restarted for it.
+# Neither probe depends on the broker. Nodes keep training during a broker outage and must not be
+# restarted for it.
 
 
 _PROBE_READ_TIMEOUT = 5.0  # Seconds allowed for reading an HTTP request.
@@ -29,8 +30,8 @@ _PROBE_READ_TIMEOUT = 5.0  # Seconds allowed for reading an HTTP request.
 def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
     """Return the HTTP status and body for a health probe.
 
-    A node is not ready until its workers have synced the training state. This keeps the cluster scheduler from evicting
-    another node too early.
+    A node is not ready until its workers have synced the training state. This keeps the cluster
+    scheduler from evicting another node too early.
     """
     if path == "/livez":
         return HTTPStatus.OK, state.mode
@@ -43,25 +44,37 @@ def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
     return HTTPStatus.SERVICE_UNAVAILABLE, "no worker on this node is a member of the job"
 
 
-async def serve_probes(host: str, port: int, state: Callable[[], State], report: Callable[[str], None]) -> None:
+async def serve_probes(
+    host: str, port: int, state: Callable[[], State], report: Callable[[str], None]
+) -> None:
     """Serve the `/livez` and `/readyz` HTTP probes on the agent's event loop, so that a hung agent fails them."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
+        with (
+            contextlib.closing(writer),
+            contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError),
+        ):
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _PROBE_READ_TIMEOUT)
-            status, text = probe_response(state(), request.decode("latin-1").partition(" ")[2].partition(" ")[0])
+            status, text = probe_response(
+                state(), request.decode("latin-1").partition(" ")[2].partition(" ")[0]
+            )
             writer.write(f"HTTP/1.0 {status.value} {status.phrase}\r\n\r\n{text}\n".encode())
 
     try:
         server = await asyncio.start_server(respond, host, port)
     except OSError as error:
-        report(f"failed to serve health probes: {error.strerror or error}; choose a different --health-port")
+        report(
+            f"failed to serve health probes: {error.strerror or error}; choose a different "
+            "--health-port"
+        )
         return
     await server.serve_forever()
 
 
 async def open_liveness_port(host: str) -> asyncio.Server:
-    """Accept TCP connections and close them. A refused connection proves to the membership service that we died.
+    """Accept TCP connections and close them.
+
+    A refused connection proves to the membership service that we died.
 
     Raises:
         OSError: If no port can be bound.
@@ -70,10 +83,10 @@ async def open_liveness_port(host: str) -> asyncio.Server:
 
 
 # ------------------------------------------------------------------------------------------- Ownership of the node name
-# A connected agent replies to requests for its node name, and a new agent sends such a request before it joins. The
-# name is free if there is no responder, or if the responder times out because it is stopped, hung or unreachable. In
-# that case the old agent leaves when it sees the new agent's `node.joined`. The new agent waits for an owner that is
-# leaving.
+# A connected agent replies to requests for its node name, and a new agent sends such a request
+# before it joins. The name is free if there is no responder, or if the responder times out because
+# it is stopped, hung or unreachable. In that case the old agent leaves when it sees the new agent's
+# `node.joined`. The new agent waits for an owner that is leaving.
 
 
 OWNER_TIMEOUT = 2.0
@@ -94,7 +107,10 @@ def _service(job: str) -> str:
 
 
 async def check_name_is_free(bus: Bus, job: str, node: str, report: Callable[[str], None]) -> None:
-    """Wait until no running agent owns the node name. Raises `UsageError` if the owner is not shutting down."""
+    """Wait until no running agent owns the node name.
+
+    Raises `UsageError` if the owner is not shutting down.
+    """
     reported = False
     while (owner := await _owner(bus, job, node)) is not None:
         if not owner.leaving:

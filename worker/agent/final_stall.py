@@ -7,8 +7,10 @@ import msgspec
 from reknit.events import Stall
 from reknit.worker.process.agent_channel import Progress
 
-_CONTINUED_AFTER = 3.0  # A rank that still starts collectives this many seconds after a stall has overcome it.
-_WAIT_EXPIRES_AFTER = 15.0  # Seconds. A rank that hangs while it holds the GIL cannot report that its wait has ended.
+# A rank that still starts collectives this many seconds after a stall has overcome it.
+_CONTINUED_AFTER = 3.0
+# Seconds. A rank that hangs while it holds the GIL cannot report that its wait has ended.
+_WAIT_EXPIRES_AFTER = 15.0
 
 
 class FinalStall:
@@ -35,7 +37,9 @@ class FinalStall:
         if stall is None or (self._has_timed_out and not stall.timed_out):
             return
         # Nearly all ranks of a hung job wait, and their stacks would only enlarge the event log.
-        self._stall = stall if stall.collective else msgspec.structs.replace(stall, stack=progress.stack)
+        self._stall = (
+            stall if stall.collective else msgspec.structs.replace(stall, stack=progress.stack)
+        )
         self._reported_at = now
 
     def freeze(self, now: float) -> Stall | None:

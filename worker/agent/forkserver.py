@@ -1,9 +1,9 @@
 """Starts worker processes through a forkserver, so that a new worker does not have to import torch.
 
-The base forkserver is the one from `multiprocessing`. This module adds a parent process
-that kills orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains correct
-if the forkserver is killed. In restart mode, the base forkserver has not imported torch, and forks further ones that
-have (see `shared_forkserver`).
+The base forkserver is the one from `multiprocessing`. This module adds a parent process that kills
+orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains
+correct if the forkserver is killed. In restart mode, the base forkserver has not imported torch,
+and forks further ones that have (see `shared_forkserver`).
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class ProcessHandle:
     pid: int
     stdout: Connection  # Non-blocking pipe of raw bytes.
     stderr: Connection  # Non-blocking pipe of raw bytes.
-    process: ForkServerProcess  # Its `sentinel` becomes readable when it is reaped or the forkserver dies.
+    # Its `sentinel` becomes readable when it is reaped or the forkserver dies.
+    process: ForkServerProcess
 
 
 class Forkserver:
@@ -75,7 +76,8 @@ class Forkserver:
     def ensure_running(self) -> None:
         """Start the orphan guard and the forkserver if necessary, without waiting for their imports.
 
-        Call this from the agent's main thread, because the guard exits with the thread that started it.
+        Call this from the agent's main thread, because the guard exits with the thread that started
+        it.
         """
         variables = {
             AGENT_PID: str(os.getpid()),
@@ -83,10 +85,12 @@ class Forkserver:
             AGENT_SCRATCH: stdlib_internals.temp_dir(),
         }
         if not self._preload_torch and PRELOAD not in os.environ:
-            # A script may set environment variables before it imports torch, so its first start imports torch itself.
+            # A script may set environment variables before it imports torch, so its first start
+            # imports torch itself.
             variables[PRELOAD] = f"{rank_process.__name__},{store.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
-            # Make `hash()` of strings, and thus set order, identical on all nodes and after a resume.
+            # Make `hash()` of strings, and thus set order, identical on all nodes and after a
+            # resume.
             variables["PYTHONHASHSEED"] = "0"
         variables[TEMPORARY] = ",".join(
             name for name in variables if name != "PYTHONHASHSEED" or not self._preload_torch
@@ -107,7 +111,9 @@ class Forkserver:
         shared: tuple[str, ...] = (),
         no_python: bool = False,
     ) -> ProcessHandle:
-        """Fork a ring worker, or a rank process if ``channel`` is given. Waits until the forkserver is ready.
+        """Fork a ring worker, or a rank process if ``channel`` is given.
+
+        Waits until the forkserver is ready.
 
         Args:
             spec: What the process runs.
@@ -124,10 +130,14 @@ class Forkserver:
         err, err_end = self._context.Pipe(duplex=False)
         try:
             if channel is None:
-                process = self._context.Process(target=process_main.main, args=(spec, out_end, err_end, imports))
+                process = self._context.Process(
+                    target=process_main.main, args=(spec, out_end, err_end, imports)
+                )
             else:
                 target = functools.partial(rank_process.main, no_python=no_python)
-                process = self._context.Process(target=target, args=(spec, out_end, err_end, channel, imports))
+                process = self._context.Process(
+                    target=target, args=(spec, out_end, err_end, channel, imports)
+                )
             self._start(process, shared)
         except BaseException:
             out.close()
@@ -136,7 +146,8 @@ class Forkserver:
         finally:
             out_end.close()
             err_end.close()
-        # The exit status can be read only once, and `exit_code` would mistake its absence for a dead forkserver.
+        # The exit status can be read only once, and `exit_code` would mistake its absence for a
+        # dead forkserver.
         stdlib_internals.reserve_exit_code(process)
         for end in (out, err):
             os.set_blocking(end.fileno(), False)
@@ -144,13 +155,19 @@ class Forkserver:
         return ProcessHandle(process.pid, out, err, process)
 
     def fork_with_torch(self, main: Callable[[], None]) -> ForkServerProcess:
-        """Fork a process that needs torch, but does not run the script. Raises the same errors as ``fork``."""
+        """Fork a process that needs torch, but does not run the script.
+
+        Raises the same errors as ``fork``.
+        """
         process = self._context.Process(target=main)
         self._start(process, () if self._preload_torch else TORCH)
         return process
 
     def share(self, modules: tuple[str, ...]) -> SharedForkserver:
-        """Return the forkserver that imports ``modules``, and start it if necessary. Raises the errors of ``fork``."""
+        """Return the forkserver that imports ``modules``, and start it if necessary.
+
+        Raises the errors of ``fork``.
+        """
         if (server := self._shared.get(modules)) is not None and server.is_running:
             return server
         address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
@@ -170,7 +187,9 @@ class Forkserver:
     def has_shared(self, modules: tuple[str, ...], *, ready: bool) -> bool:
         """Return whether a forkserver for ``modules`` is running, and with ``ready``, has imported them."""
         server = self._shared.get(modules)
-        return not modules or (server is not None and server.is_running and (not ready or server.status.poll()))
+        return not modules or (
+            server is not None and server.is_running and (not ready or server.status.poll())
+        )
 
     def _start(self, process: ForkServerProcess, shared: tuple[str, ...]) -> None:
         if not shared:
@@ -183,15 +202,22 @@ class Forkserver:
             stdlib_internals.switch_forkserver(base)
 
     def check_not_lost(self) -> None:
-        """Raise ``EOFError`` if a forkserver has died. Only the fork of a worker may recover from that."""
+        """Raise ``EOFError`` if a forkserver has died.
+
+        Only the fork of a worker may recover from that.
+        """
         if self.lost or not self._alive():
             raise EOFError("the forkserver has exited")
 
     def fall_back(self) -> bool:
         """Return whether only a shared forkserver was lost. The next fork then replaces it."""
-        if all(server.is_running for server in self._shared.values()) or procfs.is_ending(self._base_pid):
+        if all(server.is_running for server in self._shared.values()) or procfs.is_ending(
+            self._base_pid
+        ):
             return False
-        self._shared = {modules: server for modules, server in self._shared.items() if server.is_running}
+        self._shared = {
+            modules: server for modules, server in self._shared.items() if server.is_running
+        }
         self.lost = False
         return True
 
@@ -208,18 +234,24 @@ class Forkserver:
             # The forkserver was killed, and the kernel killed its workers with it.
             self.lost = True
             code = -signal.SIGKILL
-        # The forkserver closes the pipe after it has written the status. Until then, the handle cannot be closed.
+        # The forkserver closes the pipe after it has written the status. Until then, the handle
+        # cannot be closed.
         handle.process.join(timeout=1.0)
         return code
 
     def recover(self) -> None:
-        """Restart the orphan guard and the forkserver. Call this from the main thread, after `ended`."""
+        """Restart the orphan guard and the forkserver.
+
+        Call this from the main thread, after `ended`.
+        """
         tracker = stdlib_internals.resource_tracker_pid()
         if not self._alive():
-            # A guard that was killed did not clean up, and its orphans have been reparented to the agent.
+            # A guard that was killed did not clean up, and its orphans have been reparented to the
+            # agent.
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
         self.ensure_running()
-        self._shared, self.lost = {}, False
+        self._shared = {}
+        self.lost = False
 
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
@@ -230,7 +262,8 @@ class Forkserver:
             with suppress(ProcessLookupError):
                 os.kill(self.guard, signal.SIGUSR1)
         ended = self.ended(seconds)
-        # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this directory.
+        # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this
+        # directory.
         shutil.rmtree(stdlib_internals.temp_dir(), ignore_errors=True)
         return ended
 
@@ -247,7 +280,8 @@ class Forkserver:
         if not self.guard:
             return False
         try:
-            # Do not reap the guard. The standard library does that when it starts the next forkserver.
+            # Do not reap the guard. The standard library does that when it starts the next
+            # forkserver.
             ended = os.waitid(os.P_PID, self.guard, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return False

@@ -1,6 +1,7 @@
 """Runs the gossip protocol on a UDP socket.
 
-Errors here never stop or block the agent, because gossip is only one of several inputs to failure detection.
+Errors here never stop or block the agent, because gossip is only one of several inputs to failure
+detection.
 """
 
 from __future__ import annotations
@@ -28,26 +29,37 @@ _log = log.get("gossip")
 
 
 class GossipTransport(asyncio.DatagramProtocol):
-    """Runs one node's gossip protocol on the current event loop. Does nothing if `preset` is None."""
+    """Runs one node's gossip protocol on the current event loop.
+
+    Does nothing if `preset` is None.
+    """
 
     def __init__(
-        self, node: str, preset: Preset | None, *, secret: str, changed: Callable[[GossipEvent], None]
+        self,
+        node: str,
+        preset: Preset | None,
+        *,
+        secret: str,
+        changed: Callable[[GossipEvent], None],
     ) -> None:
         self.address = ""  # Listening address as `host:port`; empty until `open` succeeds.
         self.core: Gossip | None = None  # The protocol state; None until the protocol has started.
         self.dropped = 0  # Number of datagrams that failed authentication or decoding.
-        self._node, self._preset = node, preset
+        self._node = node
+        self._preset = preset
         self._seal = PacketCodec(secret)
         self._changed = changed
         self._transport: asyncio.DatagramTransport | None = None
         self._at: Address = ("", 0)
         self._alarm: asyncio.TimerHandle | None = None
-        self._last_warning, self._quiet_until = "", 0.0
+        self._last_warning = ""
+        self._quiet_until = 0.0
 
     def use_key(self, key_file: str, job: str, *, wait: bool = True) -> None:
         """Load the keys that authenticate gossip packets from a credentials file, if one is given.
 
-        The agent calls this periodically, because the credentials may be rotated. See `read_key` for `wait`.
+        The agent calls this periodically, because the credentials may be rotated. See `read_key`
+        for `wait`.
         """
         if key_file:
             key = read_key(key_file, wait=wait)
@@ -58,14 +70,20 @@ class GossipTransport(asyncio.DatagramProtocol):
         return self.core.report() if self.core is not None else {}
 
     async def open(self, host: str) -> str:
-        """Bind the UDP socket for the gossip protocol. Returns an error message, or an empty string on success."""
+        """Bind the UDP socket for the gossip protocol.
+
+        Returns an error message, or an empty string on success.
+        """
         if self._preset is None:
             return ""
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, 0))
         except OSError as error:
-            return f"gossip is disabled: failed to bind a UDP socket on {host}: {error.strerror or error}"
+            return (
+                f"gossip is disabled: failed to bind a UDP socket on {host}: "
+                f"{error.strerror or error}"
+            )
         self._transport = transport
         bound: socket.socket = transport.get_extra_info("socket")
         with suppress(OSError):
@@ -77,8 +95,8 @@ class GossipTransport(asyncio.DatagramProtocol):
     def start(self, epoch: int) -> None:
         """Start the gossip protocol.
 
-        `epoch` is the sequence number of the agent's `node.joined` event. If two agents use the same node name, the one
-        with the higher epoch takes precedence.
+        `epoch` is the sequence number of the agent's `node.joined` event. If two agents use the
+        same node name, the one with the higher epoch takes precedence.
         """
         if self._transport is None or self._preset is None:
             return
@@ -124,7 +142,10 @@ class GossipTransport(asyncio.DatagramProtocol):
         self._flush()
 
     def error_received(self, exc: Exception) -> None:
-        """Ignore a UDP delivery error. The gossip protocol detects unreachable peers by their missing replies."""
+        """Ignore a UDP delivery error.
+
+        The gossip protocol detects unreachable peers by their missing replies.
+        """
 
     def _on_alarm(self) -> None:
         if self.core is not None and self._transport is not None:
@@ -147,7 +168,8 @@ class GossipTransport(asyncio.DatagramProtocol):
         for address, packet in self.core.transmit():
             try:
                 self._transport.sendto(self._seal.close(packet), address)
-            except (OSError, ValueError, WireError) as error:  # ValueError means that the address family is wrong.
+            except (OSError, ValueError, WireError) as error:
+                # ValueError means that the address family is wrong.
                 self._warn(f"a datagram to {join(*address)} was not sent: {error}")
 
     def _warn(self, text: str) -> None:

@@ -1,7 +1,8 @@
 """Starts a saver on each node that holds parts of a snapshot, so that the snapshot outlives the agents.
 
-The agents use their snapshot connections for this, because the broker may have been lost or stopped.
-``decision/saving.py`` decides when to save. See "Saving without the script" in docs/design/state.md.
+The agents use their snapshot connections for this, because the broker may have been lost or
+stopped. ``decision/saving.py`` decides when to save. See "Saving without the script" in
+docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ class _Join(msgspec.Struct, frozen=True, tag=True):
 
 _Request = _Probe | _Lead | _Join
 _Reply = int | None
-"""The generation of the node's latest snapshot, or None if the node has none or declines the request."""
+"""The generation of the node's latest snapshot, or None if the node has none or declines the
+request.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,7 +97,9 @@ class GroupSaver(Saver):
             return None
         addresses = {node: peers.addresses[node] for node in generations}
         leader = min(addresses)
-        if not await self._request_all({leader: addresses[leader]}, _Lead(addresses, after_failure), SILENCE):
+        if not await self._request_all(
+            {leader: addresses[leader]}, _Lead(addresses, after_failure), SILENCE
+        ):
             return f"node {leader} failed to start the save on all nodes"
         if self._saver is None and self._snapshots.is_unsaved(after_failure=after_failure):
             return "the save has failed, or has started without this node"
@@ -128,11 +133,15 @@ class GroupSaver(Saver):
             replies = await asyncio.gather(*map(request_one, addresses))
         finally:
             threads.shutdown(wait=False)
-        return {node: reply for node, reply in zip(addresses, replies, strict=True) if reply is not None}
+        return {
+            node: reply for node, reply in zip(addresses, replies, strict=True) if reply is not None
+        }
 
     def _on_request(self, data: bytes) -> bytes:
         """Reply to another agent. This runs on the thread of its connection."""
-        reply = asyncio.run_coroutine_threadsafe(self._handle(msgpack_codec.decode(data, _Request)), self._loop)
+        reply = asyncio.run_coroutine_threadsafe(
+            self._handle(msgpack_codec.decode(data, _Request)), self._loop
+        )
         return msgpack_codec.encode(reply.result(SILENCE))
 
     async def _handle(self, request: _Request) -> _Reply:
@@ -140,11 +149,13 @@ class GroupSaver(Saver):
             return None
         match request:
             case _Lead():
-                async with self._leading:  # No requester gets a reply before its own saver has been started.
+                # No requester gets a reply before its own saver has been started.
+                async with self._leading:
                     if self._saver is None and not await self._lead(request):
                         return None
             case _Join(group=group):
-                # Nodes that disagree about an unresponsive node choose different leaders. The first name wins.
+                # Nodes that disagree about an unresponsive node choose different leaders. The first
+                # name wins.
                 if self._saver is not None and self._saver.leader < group.nodes[0]:
                     return None
                 self._start(group, None)

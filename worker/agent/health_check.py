@@ -20,13 +20,19 @@ class HealthCheck:
     """A shell command that must exit with code 0 within ``timeout`` seconds."""
 
     def __init__(self, command: str, timeout: float) -> None:
-        self._command, self._timeout = command, timeout
+        self._command = command
+        self._timeout = timeout
         self._process: asyncio.subprocess.Process | None = None
 
     async def run(self) -> HealthChecked:
-        """Run the command, and return the result with the end of its output. Its process group is killed afterward."""
+        """Run the command, and return the result with the end of its output.
+
+        Its process group is killed afterward.
+        """
         if self._process is not None and self._process.returncode is None:
-            return HealthChecked(time.monotonic(), f"timed out, and its process {self._process.pid} cannot be killed")
+            return HealthChecked(
+                time.monotonic(), f"timed out, and its process {self._process.pid} cannot be killed"
+            )
         try:
             # A background process of the command could keep a pipe open.
             with os.fdopen(memfd.create("reknit-health-check"), "w+b") as file:
@@ -39,14 +45,19 @@ class HealthCheck:
 
     async def _execute(self, output: int) -> str:
         process = self._process = await asyncio.create_subprocess_shell(
-            self._command, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+            self._command,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
         )
         try:
             code = await asyncio.wait_for(process.wait(), self._timeout)
         except TimeoutError:
             return f"timed out after {self._timeout:g} s"
         finally:
-            # The agent does not wait for the exit, because a process that is stuck in a faulty driver may never exit.
+            # The agent does not wait for the exit, because a process that is stuck in a faulty
+            # driver may never exit.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
         return ("was " if code < 0 else "") + describe_exit_code(code) if code else ""

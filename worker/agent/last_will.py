@@ -3,9 +3,10 @@
     agent:  will = LastWill.write(endpoint, job, node)   ── in the environment ──►   guard:  read_will(agent, text)
             will.arrived(seq)                                                                WillPublisher(…).start()
 
-The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of the agent and its
-workers are not refused at once. The guard waits on the agent's liveness lock instead. As soon as the lock is
-released, it publishes that the node is gone and kills the node's remaining processes.
+The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of
+the agent and its workers are not refused at once. The guard waits on the agent's liveness lock
+instead. As soon as the lock is released, it publishes that the node is gone and kills the node's
+remaining processes.
 """
 
 from __future__ import annotations
@@ -45,11 +46,15 @@ class LastWill:
     """
 
     def __init__(self, text: WillMessage, line: LivenessLock) -> None:
-        self._text, self._line = text, line
+        self._text = text
+        self._line = line
 
     @classmethod
     def write(cls, endpoint: Endpoint, job: str, node: str) -> Self | None:
-        """Prepare the message to publish if the agent dies. Returns None if liveness locks are not supported."""
+        """Prepare the message to publish if the agent dies.
+
+        Returns None if liveness locks are not supported.
+        """
         try:
             line = LivenessLock.make()
             line.hold()
@@ -68,7 +73,10 @@ class LastWill:
 
 
 def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
-    """Decode an agent's last-will message and open the lock that signals its death. Returns None if either fails."""
+    """Decode an agent's last-will message and open the lock that signals its death.
+
+    Returns None if either fails.
+    """
     try:
         will = msgspec.json.decode(text, type=WillMessage)
         line = LivenessLock(os.open(f"/proc/{agent}/fd/{will.line}", os.O_RDWR | os.O_CLOEXEC))
@@ -82,9 +90,13 @@ def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
 
 
 _WAIT_TIMEOUT = 10.0
-"""Timeout in seconds of each wait on the liveness lock. The agent's death ends the wait immediately."""
+"""Timeout in seconds of each wait on the liveness lock.
+
+The agent's death ends the wait immediately.
+"""
 _CONNECT = 2.0
-_PAUSE, _LONGEST_PAUSE = 0.2, 5.0
+_PAUSE = 0.2
+_LONGEST_PAUSE = 5.0
 """Initial and maximum backoff, in seconds, between attempts to connect to the broker."""
 _PUBLISH_TIMEOUT = 1.0
 """Seconds that the orphan guard waits for the broker to acknowledge the last-will message."""
@@ -93,9 +105,10 @@ _PUBLISH_TIMEOUT = 1.0
 class WillPublisher:
     """Publishes `node.left` from the orphan guard process when the agent dies.
 
-    The event has the same message ID as the agent's own `node.left`, so only the first of the two is stored. The guard
-    publishes before it kills the workers, to save time. That is safe because the workers cannot survive: if the guard
-    is killed too, the kernel kills each descendant when its parent dies.
+    The event has the same message ID as the agent's own `node.left`, so only the first of the two
+    is stored. The guard publishes before it kills the workers, to save time. That is safe because
+    the workers cannot survive: if the guard is killed too, the kernel kills each descendant when
+    its parent dies.
     """
 
     def __init__(self, will: WillMessage, line: LivenessLock, agent: int) -> None:
@@ -103,7 +116,9 @@ class WillPublisher:
 
         `line` is a lock that is released when the agent dies.
         """
-        self._will, self._line, self._agent = will, line, agent
+        self._will = will
+        self._line = line
+        self._agent = agent
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
 
     def start(self) -> None:
@@ -126,7 +141,10 @@ class WillPublisher:
                 self._publish(bus)
 
     def _connect(self) -> BusThread | None:
-        """Connect to the broker with retries. Returns None if access is denied or the agent dies first."""
+        """Connect to the broker with retries.
+
+        Returns None if access is denied or the agent dies first.
+        """
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the start of the forkserver.
 
         pause = 0.0
@@ -147,6 +165,10 @@ class WillPublisher:
         if not joined:
             return  # The node never joined.
         node = self._will.node
-        event = AgentLeft(node=node, reason=f"its agent (pid {self._agent}) died", arrival=joined, swept=True)
+        event = AgentLeft(
+            node=node, reason=f"its agent (pid {self._agent}) died", arrival=joined, swept=True
+        )
         with suppress(ReknitError):
-            bus.publish(self._will.job, event, id=f"left/{node}/{joined}", deadline=_PUBLISH_TIMEOUT)
+            bus.publish(
+                self._will.job, event, id=f"left/{node}/{joined}", deadline=_PUBLISH_TIMEOUT
+            )

@@ -24,15 +24,22 @@ class ResourceMetrics(TypedDict):
 
 
 def measure_resources(pids: Collection[int], limit: int) -> ResourceMetrics:
-    """Measure the node's resources. `limit` is the total memory allowed for its workers in bytes, or 0 for no limit."""
+    """Measure the node's resources.
+
+    `limit` is the total memory allowed for its workers in bytes, or 0 for no limit.
+    """
     free = available_memory(pids, limit)
     return ResourceMetrics(load=os.getloadavg()[0], memory_free=free, pressure=pressure())
 
 
 def available_memory(pids: Collection[int], limit: int) -> int:
-    """Return the bytes that are still available to the workers. The arguments are those of `measure_resources`."""
+    """Return the bytes that are still available to the workers.
+
+    The arguments are those of `measure_resources`.
+    """
     free = free_memory()
-    return min(free, max(limit - sum(map(resident_bytes, pids)), 1)) if limit else free  # 0 would mean unknown.
+    # 0 would mean unknown.
+    return min(free, max(limit - sum(map(resident_bytes, pids)), 1)) if limit else free
 
 
 def worker_capacity(threads: int) -> int:

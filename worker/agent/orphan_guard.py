@@ -1,8 +1,9 @@
 """The orphan guard: the parent process of the forkserver, which kills the remaining workers when the agent exits.
 
-The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the forkserver dies, the
-guard kills all of its descendants. It also publishes the `node.left` event if the agent could not (see `last_will`).
-The guard is forked before torch is imported, and is idle most of the time.
+The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the
+forkserver dies, the guard kills all of its descendants. It also publishes the `node.left` event if
+the agent could not (see `last_will`). The guard is forked before torch is imported, and is idle
+most of the time.
 """
 
 from __future__ import annotations
@@ -26,18 +27,30 @@ if TYPE_CHECKING:
 AGENT_PID = "REKNIT_AGENT_PID"
 """Environment variable that passes the agent's PID to the orphan guard."""
 AGENT_SCRATCH = "REKNIT_AGENT_SCRATCH"
-"""Environment variable that passes the agent's temporary directory, which the guard removes if the agent is killed."""
+"""Environment variable that passes the agent's temporary directory, which the guard removes if the
+agent is killed.
+"""
 AGENT_WILL = "REKNIT_AGENT_WILL"
-"""Environment variable that passes the agent's last-will message to the orphan guard. See `last_will`."""
+"""Environment variable that passes the agent's last-will message to the orphan guard.
+
+See `last_will`.
+"""
 _PARENT_GONE = signal.SIGUSR1
-_WATCHED = {signal.SIGCHLD, _PARENT_GONE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT}
+_WATCHED = {
+    signal.SIGCHLD,
+    _PARENT_GONE,
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+}
 
 
 def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
     """Fork into a cleanup process and the forkserver.
 
-    The child returns and becomes the forkserver. The parent never returns: it becomes the orphan guard, which kills all
-    workers when the agent or the forkserver dies.
+    The child returns and becomes the forkserver. The parent never returns: it becomes the orphan
+    guard, which kills all workers when the agent or the forkserver dies.
     """
     with suppress(PermissionError):  # The process is already a session leader.
         os.setsid()
@@ -50,7 +63,8 @@ def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
         die_with_parent(guard)
         return
     try:
-        # Inherited descriptors would keep the forkserver's sockets and the agent's pipes open after their owners exit.
+        # Inherited descriptors would keep the forkserver's sockets and the agent's pipes open after
+        # their owners exit.
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))
         executor = _start_will_publisher(agent, will) if will else None
         _watch(agent, forkserver)

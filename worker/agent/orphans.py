@@ -16,10 +16,10 @@ from .decision.shutdown import REAP_SECONDS
 from .procfs import Table, descendants
 
 # -------------------------------------------------------------------------------- Which process belongs to which worker
-# A process belongs to a worker if it is in the worker's session, descends from the worker now or did so at an earlier
-# `observe`, or has the worker's ID in its environment. A process that left the session and lost its parent before it
-# was observed becomes a child of the guard. If it first appears there just after a worker's death, it is attributed to
-# that worker.
+# A process belongs to a worker if it is in the worker's session, descends from the worker now or
+# did so at an earlier `observe`, or has the worker's ID in its environment. A process that left the
+# session and lost its parent before it was observed becomes a child of the guard. If it first
+# appears there just after a worker's death, it is attributed to that worker.
 
 
 class ProcessOwners:
@@ -44,16 +44,25 @@ class ProcessOwners:
             if not self._owner(table, pid, workers):
                 self._unowned.add((pid, table[pid].started))
 
-    def of(self, table: Table, worker: str, pid: int, others: Mapping[str, int], guard: int) -> set[int]:
+    def of(
+        self, table: Table, worker: str, pid: int, others: Mapping[str, int], guard: int
+    ) -> set[int]:
         """Return the PIDs of the orphaned processes of a dead worker.
 
-        `others` maps the running workers to their PIDs, and `guard` is the PID of the process that adopts orphans.
+        `others` maps the running workers to their PIDs, and `guard` is the PID of the process that
+        adopts orphans.
         """
         owned = {p for p, row in table.items() if row.session == pid}
-        owned |= {p for (p, started), w in self._owners.items() if w == worker and _alive(table, (p, started))}
+        owned |= {
+            p
+            for (p, started), w in self._owners.items()
+            if w == worker and _alive(table, (p, started))
+        }
         for orphan in self._orphans(table, guard):
             owner = self._owner(table, orphan, others)
-            if owner == worker or (not owner and (orphan, table[orphan].started) not in self._unowned):
+            if owner == worker or (
+                not owner and (orphan, table[orphan].started) not in self._unowned
+            ):
                 owned.add(orphan)
         owned |= descendants(table, owned)
         spared = {p for w, p in others.items() if w != worker}
@@ -63,7 +72,11 @@ class ProcessOwners:
     def _orphans(self, table: Table, guard: int) -> list[int]:
         # Exclude the forkserver, which is a child of the guard in the guard's own session.
         return (
-            [p for p, row in table.items() if row.parent == guard and row.session != table[guard].session]
+            [
+                p
+                for p, row in table.items()
+                if row.parent == guard and row.session != table[guard].session
+            ]
             if guard in table
             else []
         )
@@ -84,7 +97,8 @@ def _alive(table: Table, key: tuple[int, int]) -> bool:
 # ------------------------------------------------------------------------------------------------------ Killing orphans
 
 
-_PAUSE, _LONGEST_PAUSE = 0.005, 0.25
+_PAUSE = 0.005
+_LONGEST_PAUSE = 0.25
 
 
 class OrphanKiller:
@@ -93,27 +107,39 @@ class OrphanKiller:
     def __init__(self) -> None:
         self._process_owners = ProcessOwners(_marked)
         self._observed: object = None
-        self._unrelated: set[int] = set()  # Processes outside the agent's tree, which they can never enter.
+        # Processes outside the agent's tree, which they can never enter.
+        self._unrelated: set[int] = set()
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}
 
     def observe(self, workers: Mapping[str, int], guard: int) -> None:
         """Record the descendants of the running workers, given as PIDs by worker ID."""
         pids = procfs.pids()
         self._unrelated &= pids
-        if (pids - self._unrelated, workers, guard) == self._observed:  # Processes are only reparented when one exits.
+        # Processes are only reparented when one exits.
+        if (pids - self._unrelated, workers, guard) == self._observed:
             return
-        table = {pid: row for pid in sorted(pids - self._unrelated) if (row := procfs.entry(pid)) is not None}
+        table = {
+            pid: row
+            for pid in sorted(pids - self._unrelated)
+            if (row := procfs.entry(pid)) is not None
+        }
         ours = {os.getpid(), guard, *workers.values()}
         # A process whose parent has exited during the scan is classified by the next one.
-        self._unrelated |= descendants(table, {0, *self._unrelated}) - ours - descendants(table, ours - {0})
+        self._unrelated |= (
+            descendants(table, {0, *self._unrelated}) - ours - descendants(table, ours - {0})
+        )
         self._observed = pids - self._unrelated, dict(workers), guard
         self._process_owners.observe(table, workers, guard)
 
-    def start(self, worker: str, pid: int, others: Mapping[str, int], guard: int, *, delay: float = 0.0) -> None:
+    def start(
+        self, worker: str, pid: int, others: Mapping[str, int], guard: int, *, delay: float = 0.0
+    ) -> None:
         """Kill the orphaned processes of a dead worker after `delay` seconds, and rescan until none remain."""
         if not delay:
             self._kill(worker, pid, others, guard)
-        self._sweeps[worker] = asyncio.get_running_loop().create_task(self._sweep(worker, pid, others, guard, delay))
+        self._sweeps[worker] = asyncio.get_running_loop().create_task(
+            self._sweep(worker, pid, others, guard, delay)
+        )
 
     async def gone(self, worker: str | None) -> set[int]:
         """Wait for the orphaned processes of a dead worker, or with None of all dead workers, to exit.
@@ -125,7 +151,9 @@ class OrphanKiller:
             left |= await asyncio.shield(sweep)
         return left
 
-    async def _sweep(self, worker: str, pid: int, others: Mapping[str, int], guard: int, delay: float) -> set[int]:
+    async def _sweep(
+        self, worker: str, pid: int, others: Mapping[str, int], guard: int, delay: float
+    ) -> set[int]:
         await asyncio.sleep(delay)
         loop = asyncio.get_running_loop()
         started = loop.time()

@@ -17,8 +17,8 @@ if TYPE_CHECKING:  # The agent imports asyncio only after it has started the for
     from .worker_logs import WorkerLogs
 
 # ---------------------------------------------------------------------------------------------------------- The console
-# A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not fit in the buffer are
-# dropped and counted. The workers' log files still contain all lines.
+# A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not
+# fit in the buffer are dropped and counted. The workers' log files still contain all lines.
 
 
 _MAX_QUEUED_BYTES = 16 << 20
@@ -52,20 +52,23 @@ class Console:
         self._write_one(file, whole)
         if unreported := self._dropped - self._reported_dropped:
             self._reported_dropped += unreported
-            self._write_one(self._files[True], b"[reknit] %d lines not shown, see the logs\n" % unreported)
+            self._write_one(
+                self._files[True], b"[reknit] %d lines not shown, see the logs\n" % unreported
+            )
 
     def _write_one(self, file: BinaryIO, whole: bytes) -> None:
         try:
             file.write(whole)
             file.flush()
         except (OSError, ValueError):
-            # The terminal was closed or the launcher was killed. Training continues, and the log files have the output.
+            # The terminal was closed or the launcher was killed. Training continues, and the log
+            # files have the output.
             return
 
 
 # ------------------------------------------------------------------------------------------ Deduplication of tracebacks
-# Repeated tracebacks are shortened on the console. Repeated "reknit: " warnings are dropped, because every worker and
-# every replacement prints them. The workers' log files contain everything.
+# Repeated tracebacks are shortened on the console. Repeated "reknit: " warnings are dropped,
+# because every worker and every replacement prints them. The workers' log files contain everything.
 #
 #     seen = SeenTracebacks()                     one per node
 #     stream = TracebackFilter(seen)              one per output stream
@@ -76,7 +79,10 @@ class Console:
 _HEAD = b"Traceback (most recent call last):"
 _REKNIT_PREFIX = b"reknit: "
 _MAX_TRACEBACK_LINES = 2000
-"""Maximum number of traceback lines to buffer. Longer tracebacks are printed without deduplication."""
+"""Maximum number of traceback lines to buffer.
+
+Longer tracebacks are printed without deduplication.
+"""
 _MAX_TRACEBACKS = 1000
 """Number of tracebacks to remember for deduplication. The oldest is evicted first."""
 _ADDRESS = re.compile(rb"0x[0-9a-fA-F]+")
@@ -113,11 +119,14 @@ class TracebackFilter:
         """
         if not self._held:
             if line != _HEAD:
-                return [line] if not line.startswith(_REKNIT_PREFIX) or self._seen.note(line) else []
+                return (
+                    [line] if not line.startswith(_REKNIT_PREFIX) or self._seen.note(line) else []
+                )
             self._held = [line]
             return []
         if line == _HEAD:
-            held, self._held = self._held, [line]
+            held = self._held
+            self._held = [line]
             return held
         self._held.append(line)
         # Stack frames are indented. The exception line is not, and it ends the traceback.
@@ -127,13 +136,18 @@ class TracebackFilter:
 
     def rest(self) -> list[bytes]:
         """Return and clear the buffered lines of an incomplete traceback."""
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         return held
 
     def _ended(self, error: bytes) -> list[bytes]:
         whole = self.rest()
         # The summary at the end of the run reports the number of occurrences across all nodes.
-        return whole if self._seen.note(b"\n".join(whole)) else [error + b" (same error again; see the log)"]
+        return (
+            whole
+            if self._seen.note(b"\n".join(whole))
+            else [error + b" (same error again; see the log)"]
+        )
 
 
 # ---------------------------------------------------------------------------------------------------------------- Pipes
@@ -146,7 +160,9 @@ _LONGEST_LINE = 64 * 1024
 _MAX_READ = 256 * 1024
 """Maximum number of bytes to read from one pipe before returning to the event loop."""
 _PIPE = 1024 * 1024
-"""Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has exited."""
+"""Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has
+exited.
+"""
 
 
 class Output:
@@ -165,8 +181,13 @@ class Output:
         self.fd = fd
         self.ended = False
         self.forward: Callable[[bytes], None] | None = None
-        """If set, a callback that receives the worker's output instead of the console, and `b""` at EOF."""
-        self._source, self._logs, self._display, self._error = source, logs, display, error
+        """If set, a callback that receives the worker's output instead of the console, and `b""` at
+        EOF.
+        """
+        self._source = source
+        self._logs = logs
+        self._display = display
+        self._error = error
         self._rest = b""
         self._tracebacks = TracebackFilter(seen if seen is not None else SeenTracebacks())
         self._tail: deque[bytes] = deque(maxlen=TAIL_LINES)
@@ -216,7 +237,8 @@ class Output:
 
     def _flush(self) -> None:
         if self._rest:
-            rest, self._rest = self._rest, b""
+            rest = self._rest
+            self._rest = b""
             self._take(rest)
 
     def _end(self) -> None:

@@ -23,7 +23,8 @@ class Entry:
 
     parent: int  # PID of the parent process.
     session: int  # Session ID.
-    started: int  # Start time in clock ticks since boot. Together with the PID, it identifies a process uniquely.
+    # Start time in clock ticks since boot. Together with the PID, it identifies a process uniquely.
+    started: int
     state: str  # The kernel's state letter, such as R, S or Z.
 
 
@@ -44,7 +45,9 @@ def entry(pid: int) -> Entry | None:
     fields = text[text.rfind(")") + 2 :].split(maxsplit=20)
     if len(fields) < 20:
         return None
-    return Entry(parent=int(fields[1]), session=int(fields[3]), started=int(fields[19]), state=fields[0])
+    return Entry(
+        parent=int(fields[1]), session=int(fields[3]), started=int(fields[19]), state=fields[0]
+    )
 
 
 def is_ending(pid: int) -> bool:
@@ -55,8 +58,14 @@ def is_ending(pid: int) -> bool:
 
 
 def has_other_threads(pid: int) -> bool:
-    """Return whether a process has threads besides the main one. The last thread to exit releases its devices."""
-    return int(_read(_PROC / str(pid) / "status").partition("\nThreads:")[2].partition("\n")[0] or 0) > 1
+    """Return whether a process has threads besides the main one.
+
+    The last thread to exit releases its devices.
+    """
+    return (
+        int(_read(_PROC / str(pid) / "status").partition("\nThreads:")[2].partition("\n")[0] or 0)
+        > 1
+    )
 
 
 def is_terminating(pid: int) -> bool:
@@ -70,7 +79,9 @@ def is_terminating(pid: int) -> bool:
 def handles_signal(pid: int, number: int) -> bool:
     """Return whether a process catches or blocks a signal, so that the signal does not terminate it."""
     masks = [
-        line for line in _read(_PROC / str(pid) / "status").splitlines() if line.startswith(("SigCgt:", "SigBlk:"))
+        line
+        for line in _read(_PROC / str(pid) / "status").splitlines()
+        if line.startswith(("SigCgt:", "SigBlk:"))
     ]
     return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in masks)
 
@@ -85,7 +96,9 @@ def sample(pid: int) -> ProcessSample | None:
     """Return the scheduling state of a process's main thread, or None if the process does not exist."""
     text = _read(f"{_PROC}/{pid}/status")
     letter = text.partition("\nState:")[2].lstrip()[:1]
-    switches = sum(int(rest.partition("\n")[0]) for rest in text.partition("\n")[2].split("ctxt_switches:")[1:])
+    switches = sum(
+        int(rest.partition("\n")[0]) for rest in text.partition("\n")[2].split("ctxt_switches:")[1:]
+    )
     return ProcessSample(letter, switches) if letter else None
 
 
@@ -107,7 +120,9 @@ def oom_kills() -> int:
         if number == "0" and not controllers:
             count += _counter(_CGROUP / path.lstrip("/") / "memory.events", "oom_kill")
         elif "memory" in controllers.split(","):  # cgroup v1
-            count += _counter(_CGROUP / "memory" / path.lstrip("/") / "memory.oom_control", "oom_kill")
+            count += _counter(
+                _CGROUP / "memory" / path.lstrip("/") / "memory.oom_control", "oom_kill"
+            )
     return count
 
 

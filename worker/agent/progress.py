@@ -1,4 +1,7 @@
-"""Combines the counters and metrics of a node's ranks for the agent's heartbeat. It performs no I/O."""
+"""Combines the counters and metrics of a node's ranks for the agent's heartbeat.
+
+It performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,15 @@ from reknit.worker.process.step_counter import UNKNOWN, Reading
 from .decision.frozen_process import MAX_SAMPLE_GAP
 
 _WINDOW = 10.0  # Seconds over which a rate is averaged.
-_ASSUMED_SETUP = 60.0  # Seconds after which a program that shows neither steps nor collectives counts as working.
+# Seconds after which a program that shows neither steps nor collectives counts as working.
+_ASSUMED_SETUP = 60.0
 
 
 class RateMeter:
-    """Measures how fast a counter has recently increased. A rate covers at least two observations."""
+    """Measures how fast a counter has recently increased.
+
+    A rate covers at least two observations.
+    """
 
     def __init__(self) -> None:
         self._points: collections.deque[tuple[float, int]] = collections.deque()
@@ -27,7 +34,10 @@ class RateMeter:
         """The time of the latest observation that had a new value."""
 
     def observe(self, at: float, count: int) -> None:
-        """Record the value of the counter at a monotonic time. If it has decreased, the measurement starts again."""
+        """Record the value of the counter at a monotonic time.
+
+        If it has decreased, the measurement starts again.
+        """
         points = self._points
         if self.first_at is None:
             self.first_at = at
@@ -44,7 +54,8 @@ class RateMeter:
         """The increase per second, or None if it is not known yet."""
         if not self._points:
             return None
-        (start, first), (end, last) = self._points[0], self._points[-1]
+        (start, first) = self._points[0]
+        (end, last) = self._points[-1]
         return (last - first) / (end - start) if end > start else None
 
 
@@ -61,12 +72,15 @@ class RankProgress:
 
     def observe_counter(self, counter: Reading) -> None:
         """Record the contents of the rank's step counter."""
-        # The first reading may have the time of the restore, after which the script still has to warm up.
+        # The first reading may have the time of the restore, after which the script still has to
+        # warm up.
         if self.counter.step not in (UNKNOWN, counter.step):
             self.steps.observe(counter.step_at, counter.step)
         self.counter = counter
 
-    def observe_report(self, now: float, collectives: int | None, metrics: Mapping[str, LoggedValue]) -> None:
+    def observe_report(
+        self, now: float, collectives: int | None, metrics: Mapping[str, LoggedValue]
+    ) -> None:
         """Record the rank's number of collectives and its metrics, which were received at a monotonic time."""
         self.metrics = metrics
         if collectives is not None:
@@ -90,7 +104,8 @@ class RankProgress:
     def with_idle_time(self, stall: Stall | None, now: float, stall_after: float) -> Stall | None:
         """Add the time without a step or a collective to the rank's own report, once it exceeds ``stall_after``.
 
-        The agent calls this for each heartbeat. The time for which the whole node is suspended does not count.
+        The agent calls this for each heartbeat. The time for which the whole node is suspended does
+        not count.
         """
         if self._loop_started_at is None or self.counter.is_saving:
             self._idle_seconds = 0.0
@@ -103,14 +118,17 @@ class RankProgress:
         if idle < stall_after:
             return stall
         first_step = self.counter.step_at < self._loop_started_at
-        return msgspec.structs.replace(stall or Stall(seconds=idle), idle_seconds=idle, first_step=first_step)
+        return msgspec.structs.replace(
+            stall or Stall(seconds=idle), idle_seconds=idle, first_step=first_step
+        )
 
 
 def node_progress(ranks: Sequence[RankProgress]) -> NodeProgress | None:
     """Return the progress of a node, given its running ranks in order, or None if there are none."""
     if not ranks:
         return None
-    counter, steps_per_second = ranks[0].counter, ranks[0].steps.per_second
+    counter = ranks[0].counter
+    steps_per_second = ranks[0].steps.per_second
     return NodeProgress(
         step=None if counter.step == UNKNOWN else counter.step,
         step_seconds=1 / steps_per_second if steps_per_second else None,

@@ -46,10 +46,22 @@ from reknit.job.run import history
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import Progress
 from reknit.worker.restart import numa_binding, output
-from reknit.worker.restart.environment import lasting_environment, rank_environment, uses_agent_store
+from reknit.worker.restart.environment import (
+    lasting_environment,
+    rank_environment,
+    uses_agent_store,
+)
 
 from . import procfs
-from .decision.state import Blocked, Connecting, Exited, Input, Post, RestartRequested, SnapshotsChanged
+from .decision.state import (
+    Blocked,
+    Connecting,
+    Exited,
+    Input,
+    Post,
+    RestartRequested,
+    SnapshotsChanged,
+)
 from .final_stall import FinalStall
 from .progress import RankProgress, node_progress
 from .snapshot_store import SnapshotStore
@@ -78,8 +90,10 @@ class RankProcess:
     attached: bool = False  # The script uses `reknit.State`.
     step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
     looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
-    replaces_sigterm: bool = False  # `State` defers a SIGTERM that would otherwise end the process at once.
-    awaits_kill: bool = False  # The script's signal handler must not save, for example before a rollback.
+    # `State` defers a SIGTERM that would otherwise end the process at once.
+    replaces_sigterm: bool = False
+    # The script's signal handler must not save, for example before a rollback.
+    awaits_kill: bool = False
     is_saving: bool = False  # It is writing a final checkpoint.
     ready_to_stop: bool = False  # It has saved, and waits for the signal.
     deferred_signal: int = 0  # Sent once the rank has saved.
@@ -116,11 +130,15 @@ class Ranks:
         dispatch: Callable[[Input], None],
         post: Callable[[Post], None],
     ) -> None:
-        self._context, self._options = context, context.ranks
-        self._running, self._dispatch, self._post = running, dispatch, post
+        self._context = context
+        self._options = context.ranks
+        self._running = running
+        self._dispatch = dispatch
+        self._post = post
         self._snapshots = snapshots
         self._generation, self._spec = 0, JobSubmitted(run="", script="")
-        self._first_run, self._reached_step = "", 0
+        self._first_run = ""
+        self._reached_step = 0
         self._event_log = ""
         self._history = History()
         self._latest_checkpoint: tuple[int, int] | None = None
@@ -156,12 +174,17 @@ class Ranks:
         return self.listen(0)
 
     async def find_cpus(self) -> None:
-        """Determine the CPUs of each local rank, if ``--numa-binding`` is set. Raises ``UsageError`` on failure."""
+        """Determine the CPUs of each local rank, if ``--numa-binding`` is set.
+
+        Raises ``UsageError`` on failure.
+        """
         if self._options.numa_binding != "off":
             self._cpus = await numa_binding.find_cpus(self._options.numa_binding)
 
     async def create_log_directory(self) -> None:
-        """Create the directory for the ranks' error files and redirected output. As in torchrun, it defaults to TMPDIR.
+        """Create the directory for the ranks' error files and redirected output.
+
+        As in torchrun, it defaults to TMPDIR.
 
         A failure is reported when the ranks start, so that the job's other nodes see it.
         """
@@ -169,16 +192,22 @@ class Ranks:
         if options.log_dir == os.devnull:
             return
         is_redirected = any(options.redirects.values()) or any(options.tee.values())
-        # The agent removes its own temporary directory when it exits, but redirected output must remain.
+        # The agent removes its own temporary directory when it exits, but redirected output must
+        # remain.
         default = tempfile.gettempdir() if is_redirected else stdlib_internals.temp_dir()
         try:
             root = options.log_dir or default
-            self._log_directory = await asyncio.to_thread(output.create_log_directory, root, options.run_id)
+            self._log_directory = await asyncio.to_thread(
+                output.create_log_directory, root, options.run_id
+            )
         except OSError as error:
             self._log_directory_error = error
             return
         if is_redirected and not options.log_dir:
-            notice = f"reknit: the ranks' log files are in {self._log_directory}; set --log-dir to change that\n"
+            notice = (
+                f"reknit: the ranks' log files are in {self._log_directory}; set --log-dir to "
+                "change that\n"
+            )
             self._writer.write(self._console[2], os.fsencode(notice))
 
     def _directory_of(self, restart_count: int, local_rank: int) -> Path | None:
@@ -194,7 +223,9 @@ class Ranks:
         limit = self._context.max_restarts
         return {
             worker: Role(
-                lasting_environment(nodes, rank, self._options, max_restarts=limit, inherited=os.environ),
+                lasting_environment(
+                    nodes, rank, self._options, max_restarts=limit, inherited=os.environ
+                ),
                 cpus=numa_binding.cpus_of(self._cpus, local_rank),
             )
             for local_rank, (worker, rank) in enumerate(zip(workers, ranks, strict=False))
@@ -210,21 +241,29 @@ class Ranks:
         """Track the highest step that training has reached, and forward requests and reduction servers to the ranks."""
         self._history = history.with_event(self._history, self._context.run, event)
         if isinstance(event, JobSubmitted) and (event.first_run or event.run) != self._first_run:
-            self._first_run, self._reached_step = event.first_run or event.run, 0
+            self._first_run = event.first_run or event.run
+            self._reached_step = 0
         elif isinstance(event, HistoryChanged) and event.request.rollback_to is not None:
             self._reached_step = event.request.rollback_to
         elif isinstance(event, LastStepReported) and event.step is not None:
             self._reached_step = max(self._reached_step, event.step)
-        elif isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run:
+        elif (
+            isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run
+        ):
             self._latest_checkpoint = generation_of(event.checkpoint), event.step
             self._release_superseded(generation_of(event.checkpoint))
         elif isinstance(event, CheckpointRequested):
             self._send_to_attached(agent_channel.SaveRequested(event.at_step))
         elif isinstance(event, NumericalFaultReported):
             self._prepare_rollback(event)
-        elif isinstance(event, UsableSizesReported | SizeLimited) and event.run == self._context.run:
+        elif (
+            isinstance(event, UsableSizesReported | SizeLimited) and event.run == self._context.run
+        ):
             self._on_size_event(event)
-        elif isinstance(event, ReductionServerJoined | ReductionServerLeft) and event.run == self._context.run:
+        elif (
+            isinstance(event, ReductionServerJoined | ReductionServerLeft)
+            and event.run == self._context.run
+        ):
             self._on_server_event(event)
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
@@ -273,7 +312,8 @@ class Ranks:
     def _send_to_attached(self, message: agent_channel.Message) -> None:
         for process in self._processes.values():
             if process.attached:
-                with suppress(OSError):  # The rank has died, or no longer reads messages because its loop has ended.
+                # The rank has died, or no longer reads messages because its loop has ended.
+                with suppress(OSError):
                     agent_channel.send(process.channel, message)
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
@@ -289,19 +329,23 @@ class Ranks:
         Args:
             world: The membership change that assigns the ranks.
             spec: The event with which the job was submitted.
-            keep_ports: Whether to keep the reserved ports bound, so that no TCPStore can listen on them.
+            keep_ports: Whether to keep the reserved ports bound, so that no TCPStore can listen on
+                them.
 
         Raises:
             UsageError: If the launch options cannot be applied to a rank.
             OSError: If the log directory could not be created.
         """
-        self._generation, self._spec = world.generation, spec
+        self._generation = world.generation
+        self._spec = spec
         self._nodes = [member.node for member in world.members]
         self._numerical_checks = world.numerical_checks
         self._snapshot_spares = world.snapshot_spares
         self._is_resize_deferred = False
         self._reported.clear()
-        local = [(rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node]
+        local = [
+            (rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node
+        ]
         self._in_rank_order = [worker for _, worker in local]
         if not keep_ports:
             for _, worker in local:
@@ -312,9 +356,15 @@ class Ranks:
         for local_rank, (rank, worker) in enumerate(local):
             directory = self._directory_of(world.restarts, local_rank)
             environment = rank_environment(
-                world, rank, self._options, max_restarts=self._context.max_restarts, inherited=os.environ
+                world,
+                rank,
+                self._options,
+                max_restarts=self._context.max_restarts,
+                inherited=os.environ,
             )
-            environment["TORCHELASTIC_ERROR_FILE"] = str(directory / "error.json") if directory else ""
+            environment["TORCHELASTIC_ERROR_FILE"] = (
+                str(directory / "error.json") if directory else ""
+            )
             streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
             start = agent_channel.Start(
                 environment,
@@ -327,15 +377,20 @@ class Ranks:
             process = self._processes[worker]
             process.started_at = time.monotonic()
             with suppress(ConnectionError):  # The process has died, and its exit will be reported.
-                agent_channel.send(process.channel, start, [self._console[stream] for stream in streams])
+                agent_channel.send(
+                    process.channel, start, [self._console[stream] for stream in streams]
+                )
 
     @property
     def _stall_after(self) -> float:
-        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it reports one.
+        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it
+        # reports one.
         spec = self._spec
         return min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
 
-    def _route_output(self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None) -> list[int]:
+    def _route_output(
+        self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None
+    ) -> list[int]:
         """Route a rank's stdout and stderr to the console and to log files.
 
         Returns the streams (1 or 2) that the rank should write directly to the terminal.
@@ -349,23 +404,30 @@ class Ranks:
         ):
             route = output.route(options, local_rank, stream)
             console = self._console[stream] if route.console else None
-            file = directory / f"{output.STREAM_NAMES[stream]}.log" if route.file and directory else None
+            file = (
+                directory / f"{output.STREAM_NAMES[stream]}.log"
+                if route.file and directory
+                else None
+            )
             pipe.forward = output.RankStream(self._writer.write, console, file, prefix, filters)
-            # Progress bars and debuggers behave differently unless they write to the terminal themselves.
+            # Progress bars and debuggers behave differently unless they write to the terminal
+            # themselves.
             if console is not None and file is None and os.isatty(console):
                 direct.append(stream)
         running.is_congested = lambda: self._writer.full
         return direct
 
-    def stop(self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool) -> None:
+    def stop(
+        self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool
+    ) -> None:
         """Send a stop signal to a rank and its process group, as torchrun does.
 
         Args:
             worker: The worker ID of the rank.
             number: The signal number.
             request: The message that asks the rank to save.
-            graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves before it gets the
-                signal.
+            graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves
+                before it gets the signal.
         """
         self._receive_all(worker)
         process = self._processes[worker]
@@ -388,7 +450,8 @@ class Ranks:
 
     def _send_deferred_signal(self, worker: str) -> None:
         process = self._processes[worker]
-        number, process.deferred_signal = process.deferred_signal, 0
+        number = process.deferred_signal
+        process.deferred_signal = 0
         if not number:
             return
         running = self._running[worker]
@@ -402,7 +465,8 @@ class Ranks:
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             running.signal(number)
         if number == signal.SIGTERM and process.replaces_sigterm:
-            running.signal(signal.SIGKILL)  # A rank that is blocked in a collective would not run the handler.
+            # A rank that is blocked in a collective would not run the handler.
+            running.signal(signal.SIGKILL)
         if process.ready_to_stop:
             with suppress(ConnectionError):
                 agent_channel.send(process.channel, agent_channel.SignalSent())
@@ -414,7 +478,9 @@ class Ranks:
         process = self._remove(exited.worker)
         if exited.code == 0 and process.started_at is not None and not process.attached:
             for flag in _flags_that_need_state(self._spec):
-                self._warn_once(f"{flag} had no effect, because the script has not run a loop of reknit.State")
+                self._warn_once(
+                    f"{flag} had no effect, because the script has not run a loop of reknit.State"
+                )
         stack = process.progress.stack if process.progress is not None else ""
         stall = process.final_stall.freeze(exited.now)
         idle_seconds = process.final_stall.waited_seconds(exited.now)
@@ -424,9 +490,16 @@ class Ranks:
             idle_seconds = exited.now - counter.step_at
         if process.started_at is not None:
             report = LastStepReported(
-                self._context.run, self._generation, step, idle_seconds, counter.saving_before, counter.saving_after
+                self._context.run,
+                self._generation,
+                step,
+                idle_seconds,
+                counter.saving_before,
+                counter.saving_after,
             )
-            self._post_once(report, f"last-step-{report.run}-{report.generation}-{step}-{idle_seconds is None}")
+            self._post_once(
+                report, f"last-step-{report.run}-{report.generation}-{step}-{idle_seconds is None}"
+            )
         process.training.observe_counter(counter)
         lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
@@ -475,7 +548,11 @@ class Ranks:
     def progress(self) -> NodeProgress | None:
         """Return the step and the metrics of the running ranks, or None if no rank is running."""
         processes = (self._processes.get(worker) for worker in self._in_rank_order)
-        running = [process for process in processes if process is not None and process.started_at is not None]
+        running = [
+            process
+            for process in processes
+            if process is not None and process.started_at is not None
+        ]
         if running:
             running[0].training.observe_counter(step_counter.read(running[0].step_counter))
         return node_progress([process.training for process in running])
@@ -486,10 +563,21 @@ class Ranks:
         await asyncio.to_thread(self._writer.flush)
 
     def _waits(self) -> dict[str, Waits]:
-        """Return each worker's time in collectives. Stacks are large, so only the likeliest stragglers keep theirs."""
-        waits = {w: p.progress.waits for w, p in self._processes.items() if p.progress and p.progress.waits}
-        ordered = sorted(waits, key=lambda worker: sum(window.waiting for window in waits[worker].windows))
-        return waits | {worker: Waits(waits[worker].windows) for worker in ordered[_STACKS_PER_HEARTBEAT:]}
+        """Return each worker's time in collectives.
+
+        Stacks are large, so only the likeliest stragglers keep theirs.
+        """
+        waits = {
+            w: p.progress.waits
+            for w, p in self._processes.items()
+            if p.progress and p.progress.waits
+        }
+        ordered = sorted(
+            waits, key=lambda worker: sum(window.waiting for window in waits[worker].windows)
+        )
+        return waits | {
+            worker: Waits(waits[worker].windows) for worker in ordered[_STACKS_PER_HEARTBEAT:]
+        }
 
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warnings:
@@ -513,7 +601,10 @@ class Ranks:
             pass
 
     def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case for each message.
-        """Handle one control message from a rank process. Returns False if no message was available."""
+        """Handle one control message from a rank process.
+
+        Returns False if no message was available.
+        """
         process = self._processes[worker]
         try:
             message, descriptors = agent_channel.receive(process.channel)
@@ -526,8 +617,11 @@ class Ranks:
             case agent_channel.Progress():
                 process.progress = message
                 process.final_stall.observe(time.monotonic(), message)
-                process.training.observe_report(time.monotonic(), message.collective_count, message.metrics)
-                # Only a report after the signal counts, because the rank may have left the collective since the last.
+                process.training.observe_report(
+                    time.monotonic(), message.collective_count, message.metrics
+                )
+                # Only a report after the signal counts, because the rank may have left the
+                # collective since the last.
                 if message.blocked and process.stop_requested and not process.deferred_signal:
                     self._dispatch_soon(Blocked(worker, time.monotonic()))
             case agent_channel.FeatureDisabled(warning=warning):
@@ -568,13 +662,21 @@ class Ranks:
             case agent_channel.SizesRestricted():
                 self._report_sizes(worker, message)
             case agent_channel.ResizeAllowed():
-                self._dispatch_soon(RestartRequested("the world size can now change", time.monotonic()))
+                self._dispatch_soon(
+                    RestartRequested("the world size can now change", time.monotonic())
+                )
             case agent_channel.FaultFound():
                 self._report_fault(message)
             case agent_channel.MilestonePassed(event=reached):
-                self._post(Post(reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"))
+                self._post(
+                    Post(
+                        reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
+                    )
+                )
             case agent_channel.HistoryDecided(event=decided):
-                self._post(Post(decided, f"history-{decided.run}-{decided.request.id}-{self._generation}"))
+                self._post(
+                    Post(decided, f"history-{decided.run}-{decided.request.id}-{self._generation}")
+                )
             case agent_channel.ServersSelected(event=selected):
                 self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case agent_channel.ResumeTestProgress() as progress:
@@ -588,7 +690,8 @@ class Ranks:
 
     def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
         process = self._processes[worker]
-        process.looping, process.replaces_sigterm = message.looping, message.replaces_sigterm
+        process.looping = message.looping
+        process.replaces_sigterm = message.replaces_sigterm
         process.training.observe_looping(time.monotonic(), looping=message.looping)
         if message.sigterm_pending:
             process.deferred_signal = process.deferred_signal or signal.SIGTERM
@@ -600,15 +703,20 @@ class Ranks:
         if progress.running is not None:
             self._processes[worker].awaits_kill = True
             self._set_looping(worker, agent_channel.Looping(looping=False))
-            self._dispatch_soon(RestartRequested("--test-resume repeats some steps", time.monotonic()))
+            self._dispatch_soon(
+                RestartRequested("--test-resume repeats some steps", time.monotonic())
+            )
 
     def _report_sizes(self, worker: str, message: agent_channel.SizesRestricted) -> None:
         """Publish the report of rank 0, or of any rank that has stopped, because rank 0 may be waiting for it."""
-        report = UsableSizesReported(self._context.run, self._generation, message.source, message.usable)
+        report = UsableSizesReported(
+            self._context.run, self._generation, message.source, message.usable
+        )
         message_id = f"sizes-{report.run}-{report.generation}"
         is_rank_zero = self._nodes[0] == self._context.node and worker == self._in_rank_order[0]
         if message.ends_attempt:
-            self._post(Post(report, message_id))  # The broker stores only the first message with this ID.
+            # The broker stores only the first message with this ID.
+            self._post(Post(report, message_id))
             self._stop_with_sigkill()
         elif is_rank_zero:
             self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
@@ -618,12 +726,17 @@ class Ranks:
         if fault.rank is not None and fault.node is None:
             fault = msgspec.structs.replace(fault, node=self._nodes[fault.rank])
         report = NumericalFaultReported(self._context.run, self._generation, found.outcome, fault)
-        message_id = f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
+        message_id = (
+            f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
+        )
         if self._post_once(report, message_id):
             self._prepare_rollback(report)
 
     def _post_once(self, report: Event, message_id: str) -> bool:
-        """Publish a report that many ranks make. Return False if another rank of this node has already made it."""
+        """Publish a report that many ranks make.
+
+        Return False if another rank of this node has already made it.
+        """
         if message_id in self._reported:
             return False
         self._reported.add(message_id)
@@ -632,7 +745,10 @@ class Ranks:
 
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
         """Replace the stop signal of ranks that have a suspect state with SIGKILL, so that they cannot save it."""
-        if report.ends_attempt and (report.run, report.generation) == (self._context.run, self._generation):
+        if report.ends_attempt and (report.run, report.generation) == (
+            self._context.run,
+            self._generation,
+        ):
             self._stop_with_sigkill()
 
     def _stop_with_sigkill(self) -> None:
@@ -676,7 +792,9 @@ class Ranks:
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)
             if self._is_resize_deferred:
-                agent_channel.send(self._processes[worker].channel, agent_channel.ResizeDeferred(is_deferred=True))
+                agent_channel.send(
+                    self._processes[worker].channel, agent_channel.ResizeDeferred(is_deferred=True)
+                )
 
 
 def _flags_that_need_state(spec: JobSubmitted) -> list[str]:

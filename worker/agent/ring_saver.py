@@ -8,7 +8,13 @@ from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, Terms, WorkerHeartbeat, WorkerRegistered, WorldChanged
 from reknit.worker.state.save_requests import RingSave
 
-from .decision.ring_snapshot import SavedState, are_workers_saving, note_heartbeat, observe, would_lose_steps
+from .decision.ring_snapshot import (
+    SavedState,
+    are_workers_saving,
+    note_heartbeat,
+    observe,
+    would_lose_steps,
+)
 from .decision.state import Post, SnapshotsChanged
 from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
@@ -42,7 +48,10 @@ class RingSaver(Saver):
     def on_event(self, event: Event) -> None:
         """Follow the checkpoints of the run."""
         self._saved = observe(self._saved, event, self._context.run)
-        if isinstance(event, WorkerRegistered) and (event.run, event.node) == (self._context.run, self._context.node):
+        if isinstance(event, WorkerRegistered) and (event.run, event.node) == (
+            self._context.run,
+            self._context.node,
+        ):
             self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:

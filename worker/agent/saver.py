@@ -1,6 +1,7 @@
 """Runs the process that writes the latest snapshot as a checkpoint, so that the snapshot outlives the agents.
 
-``decision/saving.py`` decides when to save. See "Saving without the script" in docs/design/state.md.
+``decision/saving.py`` decides when to save. See "Saving without the script" in
+docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from .decision.state import Post, SnapshotsChanged
 from .snapshot_store import SnapshotStore
 
 _RETRY_PAUSES = (1.0, 3.0, 8.0)
-_RETRY_WINDOW = 90.0  # A save that fails after more seconds than this has already waited out an outage.
+# A save that fails after more seconds than this has already waited out an outage.
+_RETRY_WINDOW = 90.0
 
 ForkSaver = Callable[[Callable[[], None]], Awaitable[ForkServerProcess]]
 
@@ -40,7 +42,11 @@ class Saver(abc.ABC):
     """
 
     def __init__(
-        self, context: AgentContext, snapshots: SnapshotStore, fork: ForkSaver, post: Callable[[Post], None]
+        self,
+        context: AgentContext,
+        snapshots: SnapshotStore,
+        fork: ForkSaver,
+        post: Callable[[Post], None],
     ) -> None:
         self._context = context
         self._snapshots = snapshots
@@ -50,7 +56,10 @@ class Saver(abc.ABC):
         self._has_given_up = False
 
     def on_event(self, event: Event) -> None:  # noqa: B027
-        """Observe an event. Ranks report their saves to the agent directly, so only ring mode needs observations."""
+        """Observe an event.
+
+        Ranks report their saves to the agent directly, so only ring mode needs observations.
+        """
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:  # noqa: B027
         """Observe a heartbeat of a local worker."""
@@ -60,7 +69,10 @@ class Saver(abc.ABC):
         return None
 
     async def save(self, *, after_failure: bool) -> str | None:
-        """Make sure that a checkpoint has the latest complete snapshot. Returns the reason if that has failed."""
+        """Make sure that a checkpoint has the latest complete snapshot.
+
+        Returns the reason if that has failed.
+        """
         started_at = time.monotonic()
         while (problem := await self._try_to_save(after_failure=after_failure)) is not None:
             if not self._retry_pauses or time.monotonic() - started_at > _RETRY_WINDOW:
@@ -77,7 +89,10 @@ class Saver(abc.ABC):
         return not self._has_given_up and self._snapshots.is_unsaved(after_failure=after_failure)
 
     async def _run_process(self, request: SaveRequest, *, after_failure: bool) -> str | None:
-        """Run a saver process, and return the reason for its failure. A cancellation kills the process."""
+        """Run a saver process, and return the reason for its failure.
+
+        A cancellation kills the process.
+        """
         latest = self._snapshots.latest()
         ours, theirs = agent_channel.pair()
         process = None

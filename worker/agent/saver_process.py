@@ -24,7 +24,8 @@ def main(request: SaveRequest, agent: socket.socket) -> NoReturn:
     problem = None
     try:
         _save(request, agent)
-    except (ReknitError, OSError, RuntimeError) as error:  # gloo raises RuntimeError if another saver exits.
+    except (ReknitError, OSError, RuntimeError) as error:
+        # gloo raises RuntimeError if another saver exits.
         problem = str(error).partition("\n")[0]
     agent_channel.send(agent, agent_channel.SaverEnded(problem))
     os._exit(0)

@@ -1,4 +1,7 @@
-"""A further forkserver of restart mode, which has imported torch. Ranks, standbys and the store share its memory."""
+"""A further forkserver of restart mode, which has imported torch.
+
+Ranks, standbys and the store share its memory.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ class SharedForkserver:
 
     address: str  # It accepts connections at once, and serves them after its imports.
     process: ForkServerProcess
-    status: Connection  # Becomes readable when the imports are complete. Closing it stops the forkserver.
+    # Becomes readable when the imports are complete. Closing it stops the forkserver.
+    status: Connection
 
     @property
     def is_running(self) -> bool:
@@ -35,7 +39,9 @@ class SharedForkserver:
         return not procfs.is_ending(self.process.pid or 0)
 
 
-def main(modules: Sequence[str], listener: socket.socket, status: Connection, key: bytes) -> NoReturn:
+def main(
+    modules: Sequence[str], listener: socket.socket, status: Connection, key: bytes
+) -> NoReturn:
     """Import the modules, and fork processes until the agent exits.
 
     Args:
@@ -56,7 +62,8 @@ def main(modules: Sequence[str], listener: socket.socket, status: Connection, ke
     gc.enable()
     process_title.set_title("reknit forkserver: preloaded torch")
     status.send_bytes(b"ready")
-    # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes the descriptor.
+    # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes the
+    # descriptor.
     alive = os.dup(status.fileno())
     status.close()
     stdlib_internals.serve_forks(listener.detach(), alive, key)

@@ -21,7 +21,8 @@ from reknit.worker.state.snapshots.parts import Part, SnapshotId
 if TYPE_CHECKING:
     from reknit.network.links.listener import Listener
 
-_MAX_CONNECTIONS = 16_384  # After a restart, every rank of a DDP job reads from every node at the same time.
+# After a restart, every rank of a DDP job reads from every node at the same time.
+_MAX_CONNECTIONS = 16_384
 
 
 class SnapshotMetrics(TypedDict):
@@ -36,8 +37,9 @@ class SnapshotMetrics(TypedDict):
 class SnapshotStore:
     """Keeps in-memory snapshots of the training state in the agent, so that they outlive the workers.
 
-    Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the workers have
-    exited. In restart mode, each rank creates its own files. In ring mode, all workers of the node share two files.
+    Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the
+    workers have exited. In restart mode, each rank creates its own files. In ring mode, all workers
+    of the node share two files.
     """
 
     def __init__(self, context: RunContext) -> None:
@@ -51,13 +53,20 @@ class SnapshotStore:
         self.on_request: Callable[[bytes], bytes] | None = None
         """Returns the reply to a request of another agent."""
         serve = functools.partial(
-            transfer.serve, hold=self.hold, borrow=self._borrow, reply=self._reply, parts=self._parts
+            transfer.serve,
+            hold=self.hold,
+            borrow=self._borrow,
+            reply=self._reply,
+            parts=self._parts,
         )
         self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
     def listen(self) -> str:
-        """Start serving state snapshots to other nodes. Returns ``host:port``, or "" if the job has only one node."""
+        """Start serving state snapshots to other nodes.
+
+        Returns ``host:port``, or "" if the job has only one node.
+        """
         context = self._context
         if self._listener is None and context.max_nodes > 1:
             from reknit.network.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
@@ -66,7 +75,13 @@ class SnapshotStore:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
             tls = MutualTls.of(context)
             self._listener = Listener(
-                context.job, context.node, context.secret, context.host, self._accept, share_memory=False, tls=tls
+                context.job,
+                context.node,
+                context.secret,
+                context.host,
+                self._accept,
+                share_memory=False,
+                tls=tls,
             )
         return self._listener.address if self._listener is not None else ""
 
@@ -93,7 +108,8 @@ class SnapshotStore:
         """Return whether this node holds a part of a snapshot that may need a checkpoint."""
         if (latest := self.latest()) is None:
             return False
-        # After a failure, the checkpoint at the end of a loop does not suffice, because the last step must be repeated.
+        # After a failure, the checkpoint at the end of a loop does not suffice, because the last
+        # step must be repeated.
         return latest.snapshot != self._saved or (after_failure and not self._saved_after_failure)
 
     def shared_paths(self) -> tuple[str, ...]:
@@ -101,13 +117,18 @@ class SnapshotStore:
         if self._context.mode != "ring":
             return ()
         if not self._files:
-            with contextlib.suppress(OSError):  # Without memfd support there are no in-memory snapshots.
-                self._files = {f"shared-{number}": memfd.create("reknit-snapshot") for number in header.FILE_NUMBERS}
+            # Without memfd support there are no in-memory snapshots.
+            with contextlib.suppress(OSError):
+                self._files = {
+                    f"shared-{number}": memfd.create("reknit-snapshot")
+                    for number in header.FILE_NUMBERS
+                }
         return tuple(self.paths().values())
 
     def heartbeat_fields(self) -> SnapshotMetrics:
         """Return the step of the latest snapshot, the memory of all files, and the ranks whose parts they hold."""
-        # In restart mode, the parts on one node do not show that a snapshot is complete, so the ranks report its step.
+        # In restart mode, the parts on one node do not show that a snapshot is complete, so the
+        # ranks report its step.
         latest = self.latest() if self._context.mode == "ring" else None
         with self._lock:
             owners = {header.owner_of(name) for name in self._files}

@@ -25,14 +25,17 @@ from .decision.standbys import has_room, is_short
 from .worker_process import ForkedProcess
 
 _RETRY_SECONDS = 5.0
-"""Seconds until a standby that has died is replaced, because whatever killed it may still be at work."""
+"""Seconds until a standby that has died is replaced, because whatever killed it may still be at
+work.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Role:
     """What a process may already know about its place in the job when it imports packages."""
 
-    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)  # The variables of a rank.
+    # The variables of a rank.
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
     device: int = 0  # The device of a ring worker.
     cpus: tuple[int, ...] = ()  # The CPUs of `--numa-binding`.
 
@@ -56,7 +59,8 @@ class Host:
     """What :class:`Standbys` needs from the agent."""
 
     fork: Callable[[str, Role, StandbyPlan], Awaitable[ForkedProcess]]
-    share: Callable[[tuple[str, ...]], None]  # Starts a forkserver with these modules, unless one exists.
+    # Starts a forkserver with these modules, unless one exists.
+    share: Callable[[tuple[str, ...]], None]
     is_shared: Callable[[tuple[str, ...]], bool]  # Whether that forkserver is ready.
     publish: Callable[[Event], None]
     report: Callable[[str], None]
@@ -65,11 +69,13 @@ class Host:
 class Standbys:
     """The standby processes of one node.
 
-    Each worker's standby is prepared for the role that the worker has now, or for one that :meth:`expect` has named.
+    Each worker's standby is prepared for the role that the worker has now, or for one that
+    :meth:`expect` has named.
     """
 
     def __init__(self, context: AgentContext, host: Host) -> None:
-        self._context, self._host = context, host
+        self._context = context
+        self._host = host
         self._recordings: dict[str, _Recording] = {}
         self._published: ImportRecord | None = None
         self._common: ImportRecord | None = None
@@ -88,9 +94,11 @@ class Standbys:
     @property
     def shared_modules(self) -> tuple[str, ...]:
         """The modules that a new process may inherit from its forkserver."""
-        if self._context.mode == "ring" or not self._context.preload:  # Ring mode's base forkserver has them.
+        # Ring mode's base forkserver has them.
+        if self._context.mode == "ring" or not self._context.preload:
             return ()
-        if self._context.ranks.numa_binding != "off":  # Libraries size their thread pools when they are loaded.
+        # Libraries size their thread pools when they are loaded.
+        if self._context.ranks.numa_binding != "off":
             return ()
         return record.shared_modules(self._common_record() or ImportRecord())
 
@@ -98,21 +106,33 @@ class Standbys:
     def depends_on_rank(self) -> bool:
         """Whether a change of the ranks would make a restart slower, unless :meth:`expect` precedes it."""
         common = self._common_record()
-        return self.status != "off" and common is not None and record.may_read_rank(self._select(common))
+        return (
+            self.status != "off"
+            and common is not None
+            and record.may_read_rank(self._select(common))
+        )
 
     def on_event(self, event: Event) -> None:
         """Learn the script's imports from another node, and forget them when an operator restarts the ranks."""
         if isinstance(event, JobRestartRequested) and event.run == self._context.run:
             self._reset()
-        if isinstance(event, ImportsRecorded) and event.run == self._context.run and self._context.preload:
+        if (
+            isinstance(event, ImportsRecorded)
+            and event.run == self._context.run
+            and self._context.preload
+        ):
             with suppress(WireError):  # The other node has another version of reknit.
                 theirs: ImportRecord = msgpack_codec.decode(event.imports, ImportRecord)
                 self._published = record.common(self._published or theirs, theirs)
                 if not self._recordings:  # Otherwise the local records may still be growing.
                     self._host.share(self.shared_modules)
 
-    def start_recording(self, worker: str, role: Role, connection: socket.socket, *, publish: bool = False) -> None:
-        """Receive the imports of a worker whose script starts now. The caller still owns ``connection``.
+    def start_recording(
+        self, worker: str, role: Role, connection: socket.socket, *, publish: bool = False
+    ) -> None:
+        """Receive the imports of a worker whose script starts now.
+
+        The caller still owns ``connection``.
 
         Args:
             worker: The worker ID.
@@ -121,12 +141,16 @@ class Standbys:
             publish: Whether this node tells the others what the script imports.
         """
         recording = self._recordings[worker] = _Recording(role, self._record_for(worker, role))
-        self._roles[worker], self._expected = role, None
+        self._roles[worker] = role
+        self._expected = None
         self._publishes |= publish
         if self.status == "ready":
             self.status = "preparing"
-        connection = connection.dup()  # Messages may still be waiting when the process has been reaped.
-        asyncio.get_running_loop().add_reader(connection, self._receive_imports, recording, connection)
+        # Messages may still be waiting when the process has been reaped.
+        connection = connection.dup()
+        asyncio.get_running_loop().add_reader(
+            connection, self._receive_imports, recording, connection
+        )
 
     def keep_only(self, workers: Callable[[str], bool]) -> None:
         """Forget the roles of the workers that no longer have one. :meth:`maintain` stops their standbys."""
@@ -135,17 +159,26 @@ class Standbys:
     def expect(self, roles: Mapping[str, Role] | None) -> None:
         """Prepare the standbys for the roles of a planned resize, or with ``None`` again for the current roles."""
         if roles != self._expected and self.status != "off":
-            self._expected, self.status = roles, "preparing"
+            self._expected = roles
+            self.status = "preparing"
 
     def take(self, worker: str, device: int | None) -> ForkedProcess | None:
-        """Hand over a worker's standby, even if it is still importing. A ring worker must keep its ``device``."""
+        """Hand over a worker's standby, even if it is still importing.
+
+        A ring worker must keep its ``device``.
+        """
         # The next standby must not slow down this start.
         self._roles.pop(worker, None)
         if self._expected is not None:
-            self._expected = {other: role for other, role in self._expected.items() if other != worker}
+            self._expected = {
+                other: role for other, role in self._expected.items() if other != worker
+            }
         if (standby := self._standbys.get(worker)) is None:
             return None
-        if procfs.is_ending(standby.process.handle.pid) or device not in (None, standby.role.device):
+        if procfs.is_ending(standby.process.handle.pid) or device not in (
+            None,
+            standby.role.device,
+        ):
             self._discard(worker)
             return None
         asyncio.get_running_loop().remove_reader(standby.process.imports)
@@ -156,18 +189,31 @@ class Standbys:
         if self.status == "off":
             return
         roles = self._roles if self._expected is None else self._expected
-        outdated = [worker for worker, standby in self._standbys.items() if standby.role != roles.get(worker)]
+        outdated = [
+            worker
+            for worker, standby in self._standbys.items()
+            if standby.role != roles.get(worker)
+        ]
         for worker in outdated:
             self._discard(worker)
-        is_starting = self._expected is None and not all(self._recordings[one].has_started_up for one in roles)
-        self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]  # They still hold memory.
+        is_starting = self._expected is None and not all(
+            self._recordings[one].has_started_up for one in roles
+        )
+        # They still hold memory.
+        self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]
         if is_starting or self._exiting or self._common_record() is None:
             self.status = "preparing"
             return
         self._publish()
         self._host.share(self.shared_modules)
-        wanted = {worker: self._select(self._record_for(worker, role)) for worker, role in roles.items()}
-        missing = {worker: imports for worker, imports in wanted.items() if imports and worker not in self._standbys}
+        wanted = {
+            worker: self._select(self._record_for(worker, role)) for worker, role in roles.items()
+        }
+        missing = {
+            worker: imports
+            for worker, imports in wanted.items()
+            if imports and worker not in self._standbys
+        }
         free_bytes = measure_free_bytes()
         needed = sum(one.resident_bytes for imports in missing.values() for one in imports)
         if (self._standbys and is_short(free_bytes, total_bytes)) or (
@@ -179,11 +225,18 @@ class Standbys:
         if is_shared and time.monotonic() >= self._retry_at:
             for worker, imports in missing.items():
                 await self._start(worker, roles[worker], imports)
-        is_ready = is_shared and not missing and all(standby.is_ready for standby in self._standbys.values())
+        is_ready = (
+            is_shared
+            and not missing
+            and all(standby.is_ready for standby in self._standbys.values())
+        )
         self.status = "ready" if is_ready else "preparing"
         if is_ready and not self._has_announced and (self._standbys or self.shared_modules):
             self._has_announced = True
-            self._host.report(f"ready for fast restarts, {time.monotonic() - self._started_at:.0f} s after the start")
+            self._host.report(
+                f"ready for fast restarts, {time.monotonic() - self._started_at:.0f} s after the "
+                "start"
+            )
 
     def close(self) -> None:
         """Stop all standbys, and start no more."""
@@ -205,10 +258,15 @@ class Standbys:
         self._has_published = False
 
     def _common_record(self) -> ImportRecord | None:
-        """Return what all ranks import. The agent asks several times per second, so the result is cached."""
+        """Return what all ranks import.
+
+        The agent asks several times per second, so the result is cached.
+        """
         sources = [self._published, *(recording.record for recording in self._recordings.values())]
         if sources != self._common_sources:
-            records = [record.for_any_rank(recording.record) for recording in self._recordings.values()]
+            records = [
+                record.for_any_rank(recording.record) for recording in self._recordings.values()
+            ]
             records += [] if self._published is None else [self._published]
             self._common_sources, self._common = sources, functools.reduce(record.common, records)
         return self._common
@@ -221,19 +279,32 @@ class Standbys:
 
     def _select(self, recorded: ImportRecord) -> tuple[Import, ...]:
         packages = self._context.preload_packages.replace(",", " ").split()
-        return record.standby_imports(recorded, shared=self.shared_modules, packages=packages, failed=self._failed)
+        return record.standby_imports(
+            recorded, shared=self.shared_modules, packages=packages, failed=self._failed
+        )
 
     def _publish(self) -> None:
-        # All nodes keep only what the published records have in common, so an incomplete one would last for the run.
-        if not self._roles or not all(self._recordings[worker].has_started_up for worker in self._roles):
+        # All nodes keep only what the published records have in common, so an incomplete one would
+        # last for the run.
+        if not self._roles or not all(
+            self._recordings[worker].has_started_up for worker in self._roles
+        ):
             return
-        if self._publishes and not self._has_published and (common := self._common_record()) is not None:
+        if (
+            self._publishes
+            and not self._has_published
+            and (common := self._common_record()) is not None
+        ):
             self._has_published = True
-            self._host.publish(ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common)))
+            self._host.publish(
+                ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common))
+            )
 
     async def _start(self, worker: str, role: Role, imports: tuple[Import, ...]) -> None:
         try:
-            process = await self._host.fork(worker, role, StandbyPlan(imports, role.environment, role.cpus))
+            process = await self._host.fork(
+                worker, role, StandbyPlan(imports, role.environment, role.cpus)
+            )
         except (OSError, EOFError):  # The next fork of a worker reports the cause.
             self._retry_at = time.monotonic() + _RETRY_SECONDS
             return
@@ -252,8 +323,8 @@ class Standbys:
     def _turn_off(self, free_bytes: int) -> None:
         self.close()
         self._host.report(
-            f"standby processes are turned off, because only {free_bytes >> 20} MiB of memory are free; restarts will "
-            "import the script's packages again"
+            f"standby processes are turned off, because only {free_bytes >> 20} MiB of memory are "
+            "free; restarts will import the script's packages again"
         )
 
     def _receive_status(self, worker: str) -> None:
@@ -271,7 +342,10 @@ class Standbys:
     def _note_failure(self, module: str, error: str) -> None:
         if module not in self._failed:
             self._failed.add(module)
-            self._host.report(f"restarts will be slower, because a standby process cannot import {module}: {error}")
+            self._host.report(
+                f"restarts will be slower, because a standby process cannot import {module}: "
+                f"{error}"
+            )
 
     def _receive_imports(self, recording: _Recording, connection: socket.socket) -> None:
         match channel.receive(connection):
@@ -281,7 +355,8 @@ class Standbys:
                 recording.record = record.extend(recording.record, [one])
             case channel.ImportingTorch():
                 self._host.share(record.TORCH)
-            case channel.Failed(module=module, error=error):  # The standby was activated while it was importing.
+            # The standby was activated while it was importing.
+            case channel.Failed(module=module, error=error):
                 self._note_failure(module, error)
             case channel.StartedUp():
                 recording.has_started_up = True

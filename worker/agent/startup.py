@@ -1,7 +1,7 @@
 """Starts the agent process.
 
-A node cannot train before its forkserver has imported torch. The agent therefore starts the forkserver first, and
-imports its event loop and the broker client while the forkserver loads.
+A node cannot train before its forkserver has imported torch. The agent therefore starts the
+forkserver first, and imports its event loop and the broker client while the forkserver loads.
 """
 
 # ruff: noqa: PLC0415
@@ -33,11 +33,14 @@ def main() -> None:
         context = from_env(AGENT, AgentContext)
         code = _run_agent(context)
     except ReknitError as error:
-        print(f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr)  # noqa: T201
+        print(
+            f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr
+        )  # noqa: T201
         code = error.exit_code
     sys.stdout.flush()
     sys.stderr.flush()
-    # At interpreter exit, multiprocessing would wait forever for a child process that is stuck in the kernel.
+    # At interpreter exit, multiprocessing would wait forever for a child process that is stuck in
+    # the kernel.
     os._exit(code)
 
 
@@ -50,7 +53,8 @@ def _run_agent(context: AgentContext) -> int:
     adopt_orphans()
     stdlib_internals.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
-        LastWill.write(context.endpoint, context.job, context.node), preload_torch=context.mode == "ring"
+        LastWill.write(context.endpoint, context.job, context.node),
+        preload_torch=context.mode == "ring",
     )
     forkserver.ensure_running()
     import_nats_without_websockets()
@@ -60,7 +64,9 @@ def _run_agent(context: AgentContext) -> int:
 
     from .app import supervise
 
-    telemetry.setup("reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node)
+    telemetry.setup(
+        "reknit-agent", instance=context.node, job=context.job, run=context.run, node=context.node
+    )
     try:
         with log.non_blocking():
             return asyncio.run(supervise(context, forkserver, display, threads))
@@ -81,7 +87,8 @@ def _prepare_environment(context: AgentContext, display: Console) -> int:
     if found:
         display.report(
             context.node,
-            f"removed another launcher's variables from the workers' environment: {format_names(found, 8)}",
+            "removed another launcher's variables from the workers' environment: "
+            f"{format_names(found, 8)}",
         )
     threads = choose_threads(context.threads, os.environ)
     # The libraries read these variables once, when the forkserver imports them.
@@ -90,7 +97,8 @@ def _prepare_environment(context: AgentContext, display: Console) -> int:
     # Request transparent huge pages, because every step traverses all weights and gradients.
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     display.report(
-        context.node, f"{threads.number} intra-op thread{'s' * (threads.number > 1)} per worker ({threads.why})"
+        context.node,
+        f"{threads.number} intra-op thread{'s' * (threads.number > 1)} per worker ({threads.why})",
     )
     return threads.number
 
@@ -102,5 +110,7 @@ def _prepare_rank_environment(context: AgentContext) -> int:
         os.environ["OMP_NUM_THREADS"] = str(threads)
     elif context.nproc > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
-    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal.Signals(n).name for n in context.ranks.stop_signals)
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(
+        signal.Signals(n).name for n in context.ranks.stop_signals
+    )
     return threads

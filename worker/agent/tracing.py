@@ -1,8 +1,8 @@
 """Publishes the agent's events, and records trace spans for the starts and exits of its workers.
 
-The agent creates the trace of a worker's startup, because the worker may exit before the startup completes. A worker's
-exit is recorded in the trace of the membership change that removed the worker. That membership change can arrive before
-or after the process is reaped.
+The agent creates the trace of a worker's startup, because the worker may exit before the startup
+completes. A worker's exit is recorded in the trace of the membership change that removed the
+worker. That membership change can arrive before or after the process is reaped.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class TracingPublisher:
     """Publishes the agent's events, and records spans for the starts and exits of this node's workers."""
 
     def __init__(self, node: str, run: str) -> None:
-        self._node, self._run = node, run
+        self._node = node
+        self._run = run
         self._arrival = ""
         """The traceparent that the node's initial workers share, until one of them has joined."""
         self._settled = False
@@ -49,13 +50,19 @@ class TracingPublisher:
         if self._settled:
             trace = _start_trace("worker.started", {"worker": worker})
         else:
-            trace = self._arrival = self._arrival or _start_trace("node.started", {"node": self._node})
+            trace = self._arrival = self._arrival or _start_trace(
+                "node.started", {"node": self._node}
+            )
         self._startup_traces[worker] = trace
         return trace
 
     def on_event(self, event: Event, trace: str) -> None:
         """Track which local workers are members, and which membership change removed each former member."""
-        if isinstance(event, WorldChanged) and event.run == self._run and event.status != "finished":
+        if (
+            isinstance(event, WorldChanged)
+            and event.run == self._run
+            and event.status != "finished"
+        ):
             inside = {(m.worker, m.pid) for m in event.members if m.node == self._node}
             self._settled = self._settled or (bool(inside) and event.status == "running")
         elif isinstance(event, JobFinished) and event.run == self._run:
@@ -78,11 +85,16 @@ class TracingPublisher:
         bus.post(job, action.event, id=action.id, trace=trace)
 
     def _record_exit(self, process: Process, event: WorkerExited) -> str:
-        """Record a worker's exit for tracing. Returns the `traceparent` of its startup if it never joined the job."""
+        """Record a worker's exit for tracing.
+
+        Returns the `traceparent` of its startup if it never joined the job.
+        """
         now = time.time_ns()
         startup_trace = self._startup_traces.pop(event.worker, "")
         end = _ExitRecord(
-            self._dying.pop(process, now), now, describe_exit_code(event.code, out_of_memory=event.out_of_memory)
+            self._dying.pop(process, now),
+            now,
+            describe_exit_code(event.code, out_of_memory=event.out_of_memory),
         )
         if event.expected:
             self._removal_traces.pop(process, None)
@@ -96,10 +108,16 @@ class TracingPublisher:
 
     def _record_exit_span(self, process: Process) -> None:
         if process in self._ends and process in self._removal_traces:
-            end, trace = self._ends.pop(process), self._removal_traces.pop(process)
+            end = self._ends.pop(process)
+            trace = self._removal_traces.pop(process)
             attributes: dict[str, telemetry.Value] = {"worker": process[0], "pid": process[1]}
             telemetry.add(
-                trace, "agent.worker_exited", end.start_ns, end.ended, error=end.description, attributes=attributes
+                trace,
+                "agent.worker_exited",
+                end.start_ns,
+                end.ended,
+                error=end.description,
+                attributes=attributes,
             )
 
 

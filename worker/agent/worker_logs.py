@@ -37,7 +37,9 @@ class WorkerLogs:
     @property
     def problem(self) -> str | None:
         """What is wrong with the state directory, or None if it works."""
-        return log_space.describe(str(self._directory), self._fault, state_files.writer.blocked_seconds)
+        return log_space.describe(
+            str(self._directory), self._fault, state_files.writer.blocked_seconds
+        )
 
     @property
     def _is_full(self) -> bool:
@@ -54,7 +56,9 @@ class WorkerLogs:
         if self._directory is None or self._is_full:
             return
         if worker not in self._files:
-            self._files[worker] = LogFile(self._directory / f"{worker}.log", self._max_bytes, self._on_error)
+            self._files[worker] = LogFile(
+                self._directory / f"{worker}.log", self._max_bytes, self._on_error
+            )
         self._files[worker].write(data)
 
     def close(self, worker: str) -> None:
@@ -67,7 +71,9 @@ class WorkerLogs:
         directory = self._directory
         if directory is None or state_files.writer.blocked_seconds > _READ_TIMEOUT:
             return b""
-        return await asyncio.wrap_future(state_files.writer.call(lambda: read_tail(directory, worker)))
+        return await asyncio.wrap_future(
+            state_files.writer.call(lambda: read_tail(directory, worker))
+        )
 
     def refresh(self) -> None:
         """Start to test the directory and to measure its free space, unless the previous test is still running."""

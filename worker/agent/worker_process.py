@@ -12,7 +12,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from reknit.config.child_process_env import AgentContext, RunContext, WorkerContext, matching_fields, to_env
+from reknit.config.child_process_env import (
+    AgentContext,
+    RunContext,
+    WorkerContext,
+    matching_fields,
+    to_env,
+)
 from reknit.worker.process.liveness_lock import LivenessLock
 from reknit.worker.process.script_runner import WorkerSpec
 
@@ -73,19 +79,28 @@ class ForkedProcess:
 
     def close(self) -> None:
         """Close the connections to a process that has not become a worker."""
-        for connection in (self.handle.stdout, self.handle.stderr, self.line, self.channel, self.imports):
+        for connection in (
+            self.handle.stdout,
+            self.handle.stderr,
+            self.line,
+            self.channel,
+            self.imports,
+        ):
             if connection is not None:
                 connection.close()
 
 
 # ------------------------------------------------------------------------------------------- Early detection of a death
-# Create an `ExitWatcher` for each process, and start it once the worker is known to be running. Its thread invokes the
-# callback at most once, as soon as the kernel starts to tear down the process. Always stop it after reaping the
-# process.
+# Create an `ExitWatcher` for each process, and start it once the worker is known to be running. Its
+# thread invokes the callback at most once, as soon as the kernel starts to tear down the process.
+# Always stop it after reaping the process.
 
 
 _WAIT_TIMEOUT = 10.0
-"""Timeout in seconds of each wait on the liveness lock. The worker's death ends the wait immediately."""
+"""Timeout in seconds of each wait on the liveness lock.
+
+The worker's death ends the wait immediately.
+"""
 
 
 class LivenessLocks:
@@ -115,7 +130,8 @@ class ExitWatcher:
     """Waits in a thread for a worker process to terminate, using the agent's end of the worker's liveness lock."""
 
     def __init__(self, line: LivenessLock | None, pid: int) -> None:
-        self._line, self._pid = line, pid
+        self._line = line
+        self._pid = pid
         self._stopped = False
         self._thread: threading.Thread | None = None
 
@@ -128,7 +144,10 @@ class ExitWatcher:
             return False
         if self._thread is None and self._line.holder == self._pid:
             self._thread = threading.Thread(
-                target=self._watch, args=(self._line, on_death), name=f"deathwatch-{self._pid}", daemon=True
+                target=self._watch,
+                args=(self._line, on_death),
+                name=f"deathwatch-{self._pid}",
+                daemon=True,
             )
             self._thread.start()
         return self._thread is not None
@@ -180,9 +199,11 @@ class WorkerProcess:
         self.out = Output(handle.stdout.fileno(), worker, logs, display, error=False, seen=seen)
         self.err = Output(handle.stderr.fileno(), worker, logs, display, error=True, seen=seen)
         self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
-        self.oom_kills = 0, 0  # OOM kill counters of the cgroup and of the machine at the time of the fork.
+        # OOM kill counters of the cgroup and of the machine at the time of the fork.
+        self.oom_kills = 0, 0
         self.ended = False  # Whether the process has been reaped.
-        self.is_congested: Callable[[], bool] = lambda: False  # While true, the output is left in the pipes.
+        # While true, the output is left in the pipes.
+        self.is_congested: Callable[[], bool] = lambda: False
         self._loop: AbstractEventLoop | None = None
 
     def hook(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:
@@ -216,7 +237,10 @@ class WorkerProcess:
         self.finish()
 
     def exited(self, worker: str, code: int, now: float, *, orphaned: bool) -> Exited:
-        """Return the reducer input that describes the worker's exit. Call this after its output has been drained."""
+        """Return the reducer input that describes the worker's exit.
+
+        Call this after its output has been drained.
+        """
         killed = code == -signal.SIGKILL
         return Exited(
             worker=worker,

@@ -1,7 +1,7 @@
 """A program that converts a configuration file of ``accelerate launch`` to the environment of the ranks.
 
-The launcher runs it in a separate process, because Accelerate imports torch. Its arguments are the configuration file
-and the path to which it writes the result as JSON.
+The launcher runs it in a separate process, because Accelerate imports torch. Its arguments are the
+configuration file and the path to which it writes the result as JSON.
 """
 
 from __future__ import annotations

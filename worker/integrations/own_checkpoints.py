@@ -13,8 +13,8 @@ from reknit._utils.errors import UsageError
 class RequestedCheckpoint:
     """The value of ``resume_from_checkpoint`` or ``ckpt_path``.
 
-    A Trainer must not load its own checkpoint if reknit has a saved state. The checkpoint may be incomplete, may have
-    been deleted, or may be ahead of that state.
+    A Trainer must not load its own checkpoint if reknit has a saved state. The checkpoint may be
+    incomplete, may have been deleted, or may be ahead of that state.
     """
 
     argument: str  # The name of the Trainer's argument.
@@ -29,7 +29,9 @@ class RequestedCheckpoint:
                 hint="add --resume never to continue from the Trainer's checkpoint",
             )
 
-    def check_resume(self, initial_path: str | None, *, is_latest: bool, report: Callable[[str], None]) -> None:
+    def check_resume(
+        self, initial_path: str | None, *, is_latest: bool, report: Callable[[str], None]
+    ) -> None:
         """Accept the path with which the run began, and the Trainer's latest checkpoint.
 
         Raises:
@@ -37,11 +39,17 @@ class RequestedCheckpoint:
         """
         if self.path is None:
             return
-        is_unchanged = initial_path is not None and os.path.realpath(initial_path) == os.path.realpath(self.path)
+        is_unchanged = initial_path is not None and os.path.realpath(
+            initial_path
+        ) == os.path.realpath(self.path)
         if not is_unchanged and not is_latest:
             raise UsageError(
-                f"reknit has a saved state of this run, but {self.argument} selects {self.path}, which is neither the "
-                "Trainer's latest checkpoint nor the one from which the run began; no state was lost",
-                hint=f"to return to that checkpoint, add --resume never; to continue the run, remove {self.argument}",
+                f"reknit has a saved state of this run, but {self.argument} selects {self.path}, "
+                "which is neither the Trainer's latest checkpoint nor the one from which the run "
+                "began; no state was lost",
+                hint=(
+                    "to return to that checkpoint, add --resume never; to continue the run, "
+                    f"remove {self.argument}"
+                ),
             )
         report(f"the Trainer continues from reknit's state instead of {self.path}")

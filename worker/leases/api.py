@@ -25,7 +25,14 @@ from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import Grant, LeaseGranted, ResultsPublished, ShardResult, ShardsReported, WorkerLeasing
+from reknit.events import (
+    Grant,
+    LeaseGranted,
+    ResultsPublished,
+    ShardResult,
+    ShardsReported,
+    WorkerLeasing,
+)
 from reknit.events.subjects import valid_name
 from reknit.job.leases.state import READ, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
@@ -37,7 +44,8 @@ from .shard_queue import REPORT_INTERVAL, Report, ShardQueue
 
 _MAX_RESULT_BYTES = 4 * 1024 * 1024  # A result is stored in the event log.
 _RESULTS_TIMEOUT = 600.0  # In seconds.
-_MAX_COMPARED_ROWS = 1024  # The rows are sampled, because an array can be a mapped file that is larger than memory.
+# The rows are sampled, because an array can be a mapped file that is larger than memory.
+_MAX_COMPARED_ROWS = 1024
 _PLAIN_TYPES = (str, int, float, bytes, PurePath)
 """The item types that are compared by value to check that all workers have the same data source."""
 
@@ -46,11 +54,12 @@ class Shard(list[Any]):
     """A list of items from a data source, which :func:`lease` assigns to one worker for processing.
 
     Attributes:
-        number: The index of the shard in the whole lease, in the order in which shards are distributed.
+        number: The index of the shard in the whole lease, in the order in which shards are
+            distributed.
         epoch: The epoch of the shard, counted from 0.
         indices: The positions of the items in the source.
-        result: Set this to keep a result of up to 4 MiB. It can contain tensors, arrays, numbers, strings and
-            containers. One result is kept even if the shard is processed twice.
+        result: Set this to keep a result of up to 4 MiB. It can contain tensors, arrays, numbers,
+            strings and containers. One result is kept even if the shard is processed twice.
         failure: The reason that was passed to :meth:`fail`, or an empty string.
     """
 
@@ -67,10 +76,12 @@ class Shard(list[Any]):
     def __setattr__(self, name: str, value: Any) -> None:
         if self.closed and name in {"result", "failure"}:
             raise UsageError(
-                f"cannot set the {name} of shard {self.number}: the shard was completed when the next one was "
-                "requested",
-                hint="finish each shard inside the loop; do not call list(lease), and use a pool only for the items "
-                "of one shard",
+                f"cannot set the {name} of shard {self.number}: the shard was completed when the "
+                "next one was requested",
+                hint=(
+                    "finish each shard inside the loop; do not call list(lease), and use a pool "
+                    "only for the items of one shard"
+                ),
             )
         super().__setattr__(name, value)
 
@@ -80,7 +91,10 @@ class Shard(list[Any]):
 
 
 class Lease:
-    """An iterable over the shards of a data source that this worker processes. Create it with :func:`lease`."""
+    """An iterable over the shards of a data source that this worker processes.
+
+    Create it with :func:`lease`.
+    """
 
     def __init__(
         self,
@@ -95,10 +109,16 @@ class Lease:
         self.name = valid_name(name, "lease")
         _check_source(name, source)
         if min(size, epochs, tries) < 1:
-            raise UsageError(f"reknit.lease({name!r}): the arguments size, epochs and tries must be at least 1")
-        self._source, self._size, self._epochs, self._tries = source, size, epochs, tries
+            raise UsageError(
+                f"reknit.lease({name!r}): the arguments size, epochs and tries must be at least 1"
+            )
+        self._source = source
+        self._size = size
+        self._epochs = epochs
+        self._tries = tries
         self._count = -(-len(source) // size)
-        self._order: Sequence[int] = range(self._count)  # The positions of the shards in the source, by priority.
+        # The positions of the shards in the source, by priority.
+        self._order: Sequence[int] = range(self._count)
         if priority is not None:
             priorities = [priority(self._items(position)) for position in self._order]
             self._order = sorted(self._order, key=lambda position: -priorities[position])
@@ -111,12 +131,14 @@ class Lease:
         return self._count * self._epochs
 
     def __iter__(self) -> Iterator[Shard]:
-        """Yield shards until the workers have finished all of them. Requesting a shard finishes the previous one.
+        """Yield shards until the workers have finished all of them.
+
+        Requesting a shard finishes the previous one.
 
         Raises:
             ShardsFailed: At the end, if any shard has failed too often.
-            UsageError: If ``reknit run`` has no ``--ring`` flag, or if another worker opened a lease with this name and
-                a different source.
+            UsageError: If ``reknit run`` has no ``--ring`` flag, or if another worker opened a
+                lease with this name and a different source.
             StateError: If a result is not serializable or is too large.
         """
         current_session.require_ring_mode("reknit.lease()")
@@ -125,7 +147,9 @@ class Lease:
         return self._leased_shards(from_env(WORKER, WorkerContext))
 
     def results(self) -> list[Any]:
-        """Return the results of all shards in source order, epoch by epoch. Any worker can call this.
+        """Return the results of all shards in source order, epoch by epoch.
+
+        Any worker can call this.
 
         The entry is None for a shard that has no result or that failed too often.
 
@@ -133,13 +157,15 @@ class Lease:
             UsageError: If some shards are not finished yet.
         """
         if not os.environ.get(WORKER):
-            results, settled = self._local_results, len(self._settled)
+            results = self._local_results
+            settled = len(self._settled)
         else:
             context = from_env(WORKER, WorkerContext)
             bus = _session(context).bus
             assert bus is not None
             log = bus.call(
-                lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_RESULTS_TIMEOUT), _RESULTS_TIMEOUT
+                lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_RESULTS_TIMEOUT),
+                _RESULTS_TIMEOUT,
             )
             results, settled = results_of(log, self.name)
         if settled < len(self):
@@ -147,12 +173,19 @@ class Lease:
             raise UsageError(message, hint="read the results after the loop over the shards")
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
         ranks = sorted(range(self._count), key=self._order.__getitem__)
-        return [values.get(epoch * self._count + rank) for epoch in range(self._epochs) for rank in ranks]
+        return [
+            values.get(epoch * self._count + rank)
+            for epoch in range(self._epochs)
+            for rank in ranks
+        ]
 
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
         session = _session(context)
         if self.name in _open_leases:
-            raise StateError(f"this process is already iterating over the work items of reknit.lease({self.name!r})")
+            raise StateError(
+                "this process is already iterating over the work items of "
+                f"reknit.lease({self.name!r})"
+            )
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
             raise UsageError(
@@ -191,7 +224,9 @@ class Lease:
 
     def _local_shards(self) -> Iterator[Shard]:
         """Yield all shards in this process, which runs without a launcher."""
-        waiting = collections.deque(number for number in range(len(self)) if number not in self._settled)
+        waiting = collections.deque(
+            number for number in range(len(self)) if number not in self._settled
+        )
         failures: dict[int, list[str]] = {}
         while waiting:
             shard = self._shard(waiting.popleft())
@@ -206,8 +241,17 @@ class Lease:
             elif (result := _result(shard)) is not None:
                 self._local_results[shard.number] = result
             self._settled.add(shard.number)
-        failed = {number: reasons[-1] for number, reasons in failures.items() if len(reasons) >= self._tries}
-        _raise_if_failed(self.name, failed, len(failed), "catch ShardsFailed to continue without the failed shards")
+        failed = {
+            number: reasons[-1]
+            for number, reasons in failures.items()
+            if len(reasons) >= self._tries
+        }
+        _raise_if_failed(
+            self.name,
+            failed,
+            len(failed),
+            "catch ShardsFailed to continue without the failed shards",
+        )
 
     def _items(self, position: int) -> list[Any]:
         return [self._source[i] for i in self._indices(position)]
@@ -238,19 +282,20 @@ def lease(
 ) -> Lease:
     """Distribute independent work, such as inference or preprocessing, among all workers.
 
-    Each worker requests shards as it finishes them. If a worker dies, its unfinished shards are reassigned and its
-    results are kept. A shard can therefore be processed twice, but only one result is kept. A resumed run processes
-    only the unfinished shards. Without a launcher, this process handles all shards.
+    Each worker requests shards as it finishes them. If a worker dies, its unfinished shards are
+    reassigned and its results are kept. A shard can therefore be processed twice, but only one
+    result is kept. A resumed run processes only the unfinished shards. Without a launcher, this
+    process handles all shards.
 
     Args:
         name: Identifies this work in the job. Each name is processed once per run.
         source: A list, an array, a dataset or another sequence. It must be equal on all workers.
         size: The number of items per shard.
         epochs: The number of times that each item is processed.
-        tries: The number of failures after which a shard is no longer retried. An exception, a crash and a call of
-            :meth:`Shard.fail` each count as a failure.
-        priority: Maps the items of a shard to a number. Shards with higher numbers are processed first. By default,
-            shards are processed in source order.
+        tries: The number of failures after which a shard is no longer retried. An exception, a
+            crash and a call of :meth:`Shard.fail` each count as a failure.
+        priority: Maps the items of a shard to a number. Shards with higher numbers are processed
+            first. By default, shards are processed in source order.
 
     Returns:
         An iterable of :class:`Shard` objects.
@@ -284,21 +329,31 @@ def _check_source(name: str, source: Any) -> None:
     hint = "pass a list, such as sorted(directory.glob('*.txt')) or list(dataset)"
     if isinstance(source, str | bytes | PurePath):
         raise UsageError(
-            f"the source of lease {name!r} must be a sequence of items, got a single {type(source).__name__}", hint=hint
+            f"the source of lease {name!r} must be a sequence of items, got a single "
+            f"{type(source).__name__}",
+            hint=hint,
         )
     indexed = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if not indexed or isinstance(source, Mapping) or hasattr(source, "iloc"):
         kind = type(source).__name__
-        raise UsageError(f"the source of lease {name!r} must support integer indices, got a {kind}", hint=hint)
+        raise UsageError(
+            f"the source of lease {name!r} must support integer indices, got a {kind}", hint=hint
+        )
     if not len(source):
-        raise UsageError(f"the source of lease {name!r} is empty", hint="check the path of the data")
+        raise UsageError(
+            f"the source of lease {name!r} is empty", hint="check the path of the data"
+        )
 
 
 def _digest(source: Any, order: Sequence[int]) -> str:
     """Return a digest of a data source's items and custom shard order, or "" if neither can be compared."""
     if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
-        content = importlib.import_module("reknit.worker.state.tensors.content_digest")  # See `_codec`.
-        source = [content.digest(source[i]) for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))]
+        # See `_codec`.
+        content = importlib.import_module("reknit.worker.state.tensors.content_digest")
+        source = [
+            content.digest(source[i])
+            for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))
+        ]
     plain = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
     if not plain and isinstance(order, range):
         return ""
@@ -317,7 +372,11 @@ def _is_array(value: Any) -> bool:
 def _is_plain(item: Any) -> bool:
     if type(item) is dict:
         return all(_is_plain(part) for pair in item.items() for part in pair)
-    return item is None or isinstance(item, _PLAIN_TYPES) or (type(item) in (list, tuple) and all(map(_is_plain, item)))
+    return (
+        item is None
+        or isinstance(item, _PLAIN_TYPES)
+        or (type(item) in (list, tuple) and all(map(_is_plain, item)))
+    )
 
 
 def _codec() -> Any:
@@ -339,7 +398,8 @@ def _result(shard: Shard) -> bytes | None:
 
 
 _POLL_SECONDS = 0.5
-_REQUEST_TIMEOUT = 30.0  # After this many seconds a request is repeated, because the broker may have lost its data.
+# After this many seconds a request is repeated, because the broker may have lost its data.
+_REQUEST_TIMEOUT = 30.0
 _RESULT_BATCH_BYTES = 1024 * 1024
 _FLUSH_TIMEOUT = 10.0
 _MAX_LISTED_SHARDS = 5
@@ -354,9 +414,14 @@ class _LeaseClient:
         opened: The event that describes the lease.
     """
 
-    def __init__(self, session: ActiveSession, context: WorkerContext, opened: WorkerLeasing) -> None:
+    def __init__(
+        self, session: ActiveSession, context: WorkerContext, opened: WorkerLeasing
+    ) -> None:
         assert session.bus is not None
-        self._session, self._bus, self._context, self._opened = session, session.bus, context, opened
+        self._session = session
+        self._bus = session.bus
+        self._context = context
+        self._opened = opened
         self._cv = threading.Condition()
         self._queue = ShardQueue()
         self._results: list[ShardResult] = []
@@ -375,7 +440,9 @@ class _LeaseClient:
         deadline = time.monotonic() + BROKER_TIMEOUT
         while True:
             try:
-                return self._bus.follow(self._on_event, job=self._context.job, areas=("lease",), from_seq=0)
+                return self._bus.follow(
+                    self._on_event, job=self._context.job, areas=("lease",), from_seq=0
+                )
             except ControlPlaneUnreachable:
                 if self._session.leave_reason:
                     raise Left(self._session.leave_reason) from None
@@ -418,12 +485,16 @@ class _LeaseClient:
             self._publish(self._queue.report(time.monotonic(), flush=batch_is_full))
 
     def close(self) -> None:
-        """End the iteration over the lease. Unfinished shards are released to other workers shortly afterwards."""
+        """End the iteration over the lease.
+
+        Unfinished shards are released to other workers shortly afterwards.
+        """
         self._session.open_leases -= 1
         self._session.return_shards = self.leave
         with self._cv:
             self._closed_at = time.monotonic()
-            if self._final_grant is not None:  # Later failures of the script must not be attributed to a shard.
+            # Later failures of the script must not be attributed to a shard.
+            if self._final_grant is not None:
                 self._bus.post(self._context.job, msgspec.structs.replace(self._opened, over=True))
             self._publish(self._queue.report(time.monotonic(), flush=True))
         # Other workers repeat the shards whose reports are not stored in time.
@@ -432,7 +503,10 @@ class _LeaseClient:
             self._bus.call(lambda bus: bus.flush(_FLUSH_TIMEOUT), _FLUSH_TIMEOUT)
 
     def leave(self) -> None:
-        """Release this worker's unfinished shards, so that other workers can process them. This is idempotent."""
+        """Release this worker's unfinished shards, so that other workers can process them.
+
+        This is idempotent.
+        """
         with self._cv:
             if not self._left:
                 self._left = True
@@ -442,19 +516,28 @@ class _LeaseClient:
     def _publish(self, report: Report | None, *, left: bool = False) -> None:
         if report is None:
             return
-        context, lease = self._context, self._opened.lease
-        sender = {"run": context.run, "lease": lease, "worker": context.worker, "incarnation": context.incarnation}
-        results, self._results = tuple(self._results), []
+        context = self._context
+        lease = self._opened.lease
+        sender = {
+            "run": context.run,
+            "lease": lease,
+            "worker": context.worker,
+            "incarnation": context.incarnation,
+        }
+        results = tuple(self._results)
+        self._results = []
         if results:
             self._bus.post(context.job, ResultsPublished(results=results, **sender))  # type: ignore[arg-type]
-        event = ShardsReported(results=len(results), left=left, **sender, **msgspec.structs.asdict(report))  # type: ignore[arg-type]
+        event = ShardsReported(
+            results=len(results), left=left, **sender, **msgspec.structs.asdict(report)
+        )  # type: ignore[arg-type]
         self._bus.post(context.job, event)
 
     def _tick(self) -> None:
         """Periodically report progress on leased shards, and release unfinished ones after the iteration ends.
 
-        The shards are returned after a delay. If the script has raised an exception, its failure report must arrive
-        first, so that the failure is attributed to the shard.
+        The shards are returned after a delay. If the script has raised an exception, its failure
+        report must arrive first, so that the failure is attributed to the shard.
         """
         with self._cv:
             if self._closed_at is None:
@@ -463,7 +546,8 @@ class _LeaseClient:
                 self.leave()
 
     def _on_event(self, received: Received) -> None:
-        event, context = received.event, self._context
+        event = received.event
+        context = self._context
         if not isinstance(event, LeaseGranted) or event.run != context.run:
             return
         for grant in event.grants:
@@ -485,30 +569,43 @@ def _check_final_grant(last: Grant) -> None:
     if last.refused:
         raise UsageError(
             f"lease {last.lease!r} was opened with a different source: {last.refused}",
-            hint="use a different lease name for each source, and sort sources whose order can vary, such as "
-            "directory listings",
+            hint=(
+                "use a different lease name for each source, and sort sources whose order can "
+                "vary, such as directory listings"
+            ),
         )
-    _raise_if_failed(last.lease, {failed.number: failed.reason for failed in last.failed}, last.failed_count)
+    _raise_if_failed(
+        last.lease, {failed.number: failed.reason for failed in last.failed}, last.failed_count
+    )
 
 
 _RETRY_HINT = (
-    "run the same command with the same --job to retry only the failed shards; `reknit shards show` lists them"
+    "run the same command with the same --job to retry only the failed shards; `reknit shards "
+    "show` lists them"
 )
 
 
-def _raise_if_failed(lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT) -> None:
-    """Raise ``ShardsFailed`` if ``count`` is not 0. ``failed`` has the reasons for some of those shards."""
+def _raise_if_failed(
+    lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT
+) -> None:
+    """Raise ``ShardsFailed`` if ``count`` is not 0.
+
+    ``failed`` has the reasons for some of those shards.
+    """
     if count:
         named = [f"shard {number}: {why}" for number, why in failed.items()][:_MAX_LISTED_SHARDS]
         raise ShardsFailed(
-            f"{format_count(count, 'shard')} of lease {lease!r} exceeded the retry limit; all other shards are done: "
-            + "; ".join([*named, "…"] if count > len(named) else named),
+            f"{format_count(count, 'shard')} of lease {lease!r} exceeded the retry limit; all "
+            "other shards are done: " + "; ".join([*named, "…"] if count > len(named) else named),
             hint=hint,
         )
 
 
 class LeaseSession:
-    """The session of a process that uses leases but has not joined the ring. ``reknit.join()`` replaces it."""
+    """The session of a process that uses leases but has not joined the ring.
+
+    ``reknit.join()`` replaces it.
+    """
 
     has_ring = False
 
@@ -523,10 +620,15 @@ class LeaseSession:
     def report_failure(self, error: BaseException) -> None:
         """Publish an event that reports an exception raised by the script."""
         context = self.context
-        self.bus.post(context.job, failure(error, worker=context.worker, incarnation=context.incarnation))
+        self.bus.post(
+            context.job, failure(error, worker=context.worker, incarnation=context.incarnation)
+        )
 
     def drain(self, reason: str) -> None:
-        """Make this worker leave the job after its current shard. This can be called from a signal handler."""
+        """Make this worker leave the job after its current shard.
+
+        This can be called from a signal handler.
+        """
         self.leave_reason = reason or "the worker was drained"
         if not self.open_leases:
             raise Left(self.leave_reason)

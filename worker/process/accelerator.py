@@ -23,7 +23,8 @@ def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
 def side_streams(tensors: Iterable[torch.Tensor]) -> list[torch.Stream]:
     """Return a stream for each accelerator that holds one of the tensors, ordered after this thread's queued kernels.
 
-    A background thread that selects these streams can read the tensors without delaying the kernels of the training.
+    A background thread that selects these streams can read the tensors without delaying the kernels
+    of the training.
     """
     streams = []
     for device in {tensor.device for tensor in tensors} - {HOST}:
@@ -53,7 +54,10 @@ class Downloads:
         self._callbacks: list[Callable[[], None]] = []
 
     def start(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return a copy on the host that is valid after :meth:`wait`. A CPU tensor is returned without a copy."""
+        """Return a copy on the host that is valid after :meth:`wait`.
+
+        A CPU tensor is returned without a copy.
+        """
         if tensor.device == HOST:
             return tensor
         self._devices.add(tensor.device)
@@ -69,7 +73,10 @@ class Downloads:
         copies = [self.start(tensor) for tensor in tensors]
         if not self._devices:
             return copies
-        return [copy.clone() if copy is tensor else copy for copy, tensor in zip(copies, tensors, strict=True)]
+        return [
+            copy.clone() if copy is tensor else copy
+            for copy, tensor in zip(copies, tensors, strict=True)
+        ]
 
     def then(self, callback: Callable[[], None]) -> None:
         """Call a function when the copies that were started are complete: in :meth:`wait`, or now if there are none."""
@@ -82,14 +89,19 @@ class Downloads:
         """Wait for all copies, and call the pending callbacks in order."""
         while self._devices:
             torch.accelerator.current_stream(self._devices.pop()).synchronize()
-        callbacks, self._callbacks = self._callbacks, []
+        callbacks = self._callbacks
+        self._callbacks = []
         for callback in callbacks:
             callback()
 
 
 def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
-    """Return a nonzero hash of contiguous integer tensors. Those on accelerators share one synchronization."""
-    downloads, hasher = Downloads(), xxhash.xxh3_64()
+    """Return a nonzero hash of contiguous integer tensors.
+
+    Those on accelerators share one synchronization.
+    """
+    downloads = Downloads()
+    hasher = xxhash.xxh3_64()
 
     def update(part: torch.Tensor) -> None:
         hasher.update(part.numpy().data)

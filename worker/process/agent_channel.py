@@ -43,7 +43,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
 
     environment: dict[str, str]  # Added to the environment of the process.
     local_rank: int
-    streams: tuple[int, ...]  # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
+    # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
+    streams: tuple[int, ...]
     stall_after: float  # Seconds without a collective after which the rank reports a stall.
     require_hang_detection: bool = False  # Whether the rank must fail if it cannot detect hangs.
     cpus: tuple[int, ...] = ()  # The CPUs of `--numa-binding`.
@@ -59,11 +60,15 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
     blocked: bool = False
-    """The rank is being stopped, a collective is incomplete, and nothing has changed since the last report."""
-    collective_count: int | None = None  # The number of collectives that the rank has started, if it is known.
+    """The rank is being stopped, a collective is incomplete, and nothing has changed since the last
+    report.
+    """
+    # The number of collectives that the rank has started, if it is known.
+    collective_count: int | None = None
     metrics: dict[str, LoggedValue] = {}
     waits: Waits | None = None
-    short_stall: Stall | None = None  # What the counters and the stack show before the rank reports `stall`.
+    # What the counters and the stack show before the rank reports `stall`.
+    short_stall: Stall | None = None
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
@@ -79,7 +84,9 @@ class Raised(msgspec.Struct, frozen=True, tag=True):
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank's script uses ``reknit.State``. The reply is ``Attached``.
+    """Message that tells the agent that a rank's script uses ``reknit.State``.
+
+    The reply is ``Attached``.
 
     The file descriptor of the rank's ``StepCounter`` is sent with this message.
     """
@@ -90,7 +97,8 @@ class ResumeTest(msgspec.Struct, frozen=True):
 
     step: int  # The step of the snapshot that the test resumes from.
     is_later_epoch: bool  # Whether that step follows the first epoch.
-    traces: list[dict[int, tuple[int, ...]]] = []  # The digests by step: first the original ones, then a replay's.
+    # The digests by step: first the original ones, then a replay's.
+    traces: list[dict[int, tuple[int, ...]]] = []
 
 
 class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
@@ -108,13 +116,16 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     address: str  # Where the agent serves these files.
     checkpoint_steps: int
     checkpoint_seconds: float
-    servers: tuple[ReductionServerJoined, ...] = ()  # The reduction servers that have been offered so far.
+    # The reduction servers that have been offered so far.
+    servers: tuple[ReductionServerJoined, ...] = ()
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     test_resume: bool = False
     resume_tests: ResumeTestProgress = ResumeTestProgress()
-    reached_step: int = 0  # The highest number of steps that a rank has completed, in this run or one that it resumes.
+    # The highest number of steps that a rank has completed, in this run or one that it resumes.
+    reached_step: int = 0
     event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
-    latest_checkpoint: tuple[int, int] | None = None  # Its generation and step, if the event log has one of this run.
+    # Its generation and step, if the event log has one of this run.
+    latest_checkpoint: tuple[int, int] | None = None
     history: History = History()
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
@@ -131,7 +142,9 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
             attached = msgspec.structs.replace(attached, reached_step=history.rollback.step)
         if self.latest_checkpoint is None or history.abandons(self.latest_checkpoint[0]):
             # The target of the rollback precedes all remaining snapshots.
-            attached = msgspec.structs.replace(attached, latest_checkpoint=(0, history.rollback.step))
+            attached = msgspec.structs.replace(
+                attached, latest_checkpoint=(0, history.rollback.step)
+            )
         return attached
 
 
@@ -202,14 +215,20 @@ class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
 
 
 class FaultFound(msgspec.Struct, frozen=True, tag=True):
-    """Message with which every rank reports the same numerical fault to its agent. See ``NumericalFaultReported``."""
+    """Message with which every rank reports the same numerical fault to its agent.
+
+    See ``NumericalFaultReported``.
+    """
 
     outcome: FaultOutcome
     fault: NumericalFault
 
 
 class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
-    """Message with which every rank reports the same usable world sizes. See ``UsableSizesReported``."""
+    """Message with which every rank reports the same usable world sizes.
+
+    See ``UsableSizesReported``.
+    """
 
     source: str
     usable: UsableSizes | None
@@ -242,8 +261,10 @@ class Looping(msgspec.Struct, frozen=True, tag=True):
     """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
 
     looping: bool
-    replaces_sigterm: bool = False  # SIGTERM would end the rank at once, if `State` did not defer that signal.
-    sigterm_pending: bool = False  # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
+    # SIGTERM would end the rank at once, if `State` did not defer that signal.
+    replaces_sigterm: bool = False
+    # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
+    sigterm_pending: bool = False
 
 
 class Terminating(msgspec.Struct, frozen=True, tag=True):
@@ -272,7 +293,8 @@ class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
 class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
     """Message that follows ``FinalSaveStarted``."""
 
-    saved: tuple[int, int] | None  # The latest snapshot in memory, if a checkpoint is at least as new.
+    # The latest snapshot in memory, if a checkpoint is at least as new.
+    saved: tuple[int, int] | None
 
 
 SaverStatus = Literal["running", "succeeded", "failed"]
@@ -307,13 +329,19 @@ Message = (
     | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
 )  # fmt: skip
 
-_to_agent: dict[int, socket.socket] = {}  # By process ID, because forked children must not use the channel.
+# By process ID, because forked children must not use the channel.
+_to_agent: dict[int, socket.socket] = {}
 
 exit_handlers: list[Callable[[int], None]] = []
-"""Called with the script's exit code. Unlike `atexit` handlers, they run while threads can still be started."""
+"""Called with the script's exit code.
+
+Unlike `atexit` handlers, they run while threads can still be started.
+"""
 
 planned_stop = threading.Event()
-"""Set once this rank has saved its state for a graceful stop, and therefore expects the stop signal."""
+"""Set once this rank has saved its state for a graceful stop, and therefore expects the stop
+signal.
+"""
 
 
 def set_agent(channel: socket.socket | None) -> None:
@@ -338,7 +366,10 @@ def attach(channel: socket.socket, step_counter: int) -> Attached:
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
-    """Create the socket pair for messages between the agent and a rank. Each message is delivered atomically."""
+    """Create the socket pair for messages between the agent and a rank.
+
+    Each message is delivered atomically.
+    """
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
@@ -364,16 +395,20 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
 
     Raises:
         EOFError: If the other end is closed.
-        BlockingIOError: If no message is waiting, and the socket is non-blocking or ``wait`` is false.
+        BlockingIOError: If no message is waiting, and the socket is non-blocking or ``wait`` is
+            false.
     """
     descriptors = array.array("i")
     try:
         # `socket.recv_fds` ignores its flags.
         data, ancillary, _, _ = channel.recvmsg(
-            _MAX_MESSAGE_BYTES, socket.CMSG_LEN(3 * descriptors.itemsize), 0 if wait else socket.MSG_DONTWAIT
+            _MAX_MESSAGE_BYTES,
+            socket.CMSG_LEN(3 * descriptors.itemsize),
+            0 if wait else socket.MSG_DONTWAIT,
         )
     except ConnectionResetError:
-        # The peer exited without reading our last message. The messages that it sent can still be read.
+        # The peer exited without reading our last message. The messages that it sent can still be
+        # read.
         return receive(channel, wait=wait)
     if not data:
         raise EOFError

@@ -1,11 +1,12 @@
 """Lowers the CPU priority of background work, so that it does not slow down training.
 
-A joining worker builds its model and receives the training state while other workers train on the same host. At normal
-priority, this work takes CPU time from them and delays their steps.
+A joining worker builds its model and receives the training state while other workers train on the
+same host. At normal priority, this work takes CPU time from them and delays their steps.
 
-Threads that only send data to other workers run at low priority permanently. A joining worker runs at low priority
-until it has joined, but only if it can restore its priority afterward, which requires CAP_SYS_NICE or RLIMIT_NICE
-(`ulimit -e`). The priority is also restored after a timeout, so that the worker can join even if all cores are busy.
+Threads that only send data to other workers run at low priority permanently. A joining worker runs
+at low priority until it has joined, but only if it can restore its priority afterward, which
+requires CAP_SYS_NICE or RLIMIT_NICE (`ulimit -e`). The priority is also restored after a timeout,
+so that the worker can join even if all cores are busy.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ import psutil
 BY = 10
 """Niceness increment for background work, which then gets about a tenth of the normal CPU share."""
 WHILE_LOADING = 5
-"""Niceness increment for the imports of a standby, which then gets about a third of the normal CPU share.
+"""Niceness increment for the imports of a standby, which then gets about a third of the normal CPU
+share.
 
 It is smaller than the default because lost workers are replaced more slowly until it has finished.
 """
 MAX_LOW_PRIORITY_SECONDS = 10.0
-"""Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores are busy."""
+"""Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores
+are busy.
+"""
 _CAP_SYS_NICE = 23
 _MAX_NICE = 19
 _AUTOGROUP = Path("/proc/self/autogroup")
@@ -52,7 +56,9 @@ def can_restore_priority(nice: int) -> bool:
         status = Path("/proc/self/status").read_text()
     except OSError:
         return False
-    capable = next((line.split()[1] for line in status.splitlines() if line.startswith("CapEff:")), "0")
+    capable = next(
+        (line.split()[1] for line in status.splitlines() if line.startswith("CapEff:")), "0"
+    )
     return bool(int(capable, 16) >> _CAP_SYS_NICE & 1)
 
 
@@ -108,6 +114,7 @@ def _set(old: int, new: int) -> None:
             threads = [int(p.name) for p in Path(f"/proc/{process.pid}/task").iterdir()]
             for thread in threads:
                 with contextlib.suppress(OSError):
-                    # Skip threads whose priority was lowered permanently. They have a different niceness.
+                    # Skip threads whose priority was lowered permanently. They have a different
+                    # niceness.
                     if os.getpriority(os.PRIO_PROCESS, thread) == old:
                         os.setpriority(os.PRIO_PROCESS, thread, new)

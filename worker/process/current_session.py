@@ -1,4 +1,7 @@
-"""Process-wide access to the session, for signal handlers and failure reports. This module does not import torch."""
+"""Process-wide access to the session, for signal handlers and failure reports.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
 
 BROKER_TIMEOUT = 600.0
-"""Seconds that a starting worker waits for an unavailable broker. Running workers continue to train meanwhile."""
+"""Seconds that a starting worker waits for an unavailable broker.
+
+Running workers continue to train meanwhile.
+"""
 
 
 class ActiveSession(Protocol):
@@ -25,7 +31,8 @@ class ActiveSession(Protocol):
     has_ring: bool  # Whether the script has called `reknit.join()`.
     leave_reason: str  # Why this worker was asked to leave, or empty if it was not.
     open_leases: int  # The number of running lease loops. They check `leave_reason` between shards.
-    return_shards: Callable[[], None] | None  # Returns the unfinished shards of the last lease loop.
+    # Returns the unfinished shards of the last lease loop.
+    return_shards: Callable[[], None] | None
 
     @property
     def bus(self) -> BusThread | None:
@@ -46,13 +53,17 @@ def require_ring_mode(call: str) -> None:
     """Raise ``UsageError`` if ``reknit run`` started this process, or one of its ancestors, in restart mode."""
     if os.environ.get(WORKER) and from_env(WORKER, WorkerContext).mode != "ring":
         raise UsageError(
-            f"{call} needs ring mode; start the script with `reknit run --ring [FLAGS] {shlex.join(sys.argv)}`",
+            f"{call} needs ring mode; start the script with `reknit run --ring [FLAGS] "
+            f"{shlex.join(sys.argv)}`",
             hint="add --ring on every node, or set REKNIT_RING=1",
         )
 
 
 def current() -> ActiveSession | None:
-    """Return this process's training session. A failed session remains available for error reporting."""
+    """Return this process's training session.
+
+    A failed session remains available for error reporting.
+    """
     return _current
 
 

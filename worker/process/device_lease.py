@@ -1,6 +1,9 @@
-"""Puts a ring worker on the device that its agent has leased to it. This module does not import torch.
+"""Puts a ring worker on the device that its agent has leased to it.
 
-A lease is an index into the visible devices. It wraps around if the node has more workers than devices.
+This module does not import torch.
+
+A lease is an index into the visible devices. It wraps around if the node has more workers than
+devices.
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ _VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
 def make_current(lease: int) -> None:
-    """Make the leased device the current one, so that ``.cuda()`` uses it. This takes effect once torch is imported."""
+    """Make the leased device the current one, so that ``.cuda()`` uses it.
+
+    This takes effect once torch is imported.
+    """
     _when_torch_is_imported(functools.partial(_make_current, lease))
 
 
@@ -31,13 +37,16 @@ def hide_other_gpus(lease: int) -> None:
 def _when_torch_is_imported(hook: Callable[[ModuleType], object]) -> None:
     if (torch := sys.modules.get("torch")) is not None:
         hook(torch)
-    else:  # wrapt is imported late, because the agent and the ranks of restart mode also import this module.
+    else:
+        # wrapt is imported late, because the agent and the ranks of restart mode also import this
+        # module.
         importlib.import_module("wrapt").register_post_import_hook(hook, "torch")
 
 
 def _make_current(lease: int, torch: ModuleType) -> None:
     count = torch.accelerator.device_count()
-    if count > 1 and torch.accelerator.is_available():  # A single device is already current, and stays uninitialized.
+    # A single device is already current, and stays uninitialized.
+    if count > 1 and torch.accelerator.is_available():
         torch.accelerator.set_device_index(lease % count)
 
 

@@ -19,8 +19,8 @@ class Threads:
 def choose_threads(requested: int, environ: Mapping[str, str]) -> Threads:
     """Choose a worker's number of intra-op threads: the requested number, else OMP_NUM_THREADS, else 1.
 
-    Gradients are only bitwise reproducible with the same thread count. The default must therefore not depend on the
-    number of cores or workers.
+    Gradients are only bitwise reproducible with the same thread count. The default must therefore
+    not depend on the number of cores or workers.
     """
     if requested > 0:
         return Threads(requested, "set by --threads")
@@ -28,7 +28,11 @@ def choose_threads(requested: int, environ: Mapping[str, str]) -> Threads:
     configured = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
     if configured.isdecimal() and int(configured) > 0:
         return Threads(int(configured), "OMP_NUM_THREADS")
-    return Threads(1, "the default, which keeps results identical for any number of workers; use --threads for more")
+    return Threads(
+        1,
+        "the default, which keeps results identical for any number of workers; use --threads for "
+        "more",
+    )
 
 
 # -------------------------------------------------- Rank variables of an outer launcher, such as torchrun, MPI or Slurm
@@ -69,4 +73,6 @@ _KEPT = frozenset(
 
 def foreign_variables(names: Iterable[str]) -> tuple[str, ...]:
     """Return, sorted, the variable names that belong to an outer launcher and must be hidden from workers."""
-    return tuple(sorted(n for n in names if n in _NAMES or (n.startswith(_PREFIXES) and n not in _KEPT)))
+    return tuple(
+        sorted(n for n in names if n in _NAMES or (n.startswith(_PREFIXES) and n not in _KEPT))
+    )

@@ -41,7 +41,9 @@ def is_communication_error(error: BaseException) -> bool:
     """Return whether an exception comes from a collective that failed, typically because a peer has died."""
     distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
     # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
-    return isinstance(error, distributed_error) or (type(error) is RuntimeError and "gloo/transport/" in str(error))
+    return isinstance(error, distributed_error) or (
+        type(error) is RuntimeError and "gloo/transport/" in str(error)
+    )
 
 
 def failure(
@@ -71,4 +73,6 @@ def one_line(error: BaseException) -> str:
     """Return the type and the message of an exception, excluding its notes."""
     notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
     lines = [without_cuda_advice(line).strip() for line in traceback.format_exception_only(error)]
-    return next((line for line in reversed(lines) if line and line not in notes), type(error).__name__)
+    return next(
+        (line for line in reversed(lines) if line and line not in notes), type(error).__name__
+    )

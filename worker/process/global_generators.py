@@ -14,7 +14,8 @@ import torch
 
 def seed_all(seed: int) -> None:
     """Seed the global generators of torch, its accelerator, NumPy and ``random``."""
-    # `torch.manual_seed` takes milliseconds, because it formats the call stack for each unused kind of device.
+    # `torch.manual_seed` takes milliseconds, because it formats the call stack for each unused kind
+    # of device.
     torch.default_generator.manual_seed(seed)
     if (module := _accelerator_module()) is not None:
         getattr(module, "manual_seed_all", torch.manual_seed)(seed)
@@ -28,7 +29,11 @@ def preserve_rng() -> Iterator[None]:
     module = _accelerator_module()
     # Reading a state would initialize an accelerator that the script has not used.
     is_readable = hasattr(module, "get_rng_state") and _is_initialized(module)
-    device_states = [module.get_rng_state(index) for index in range(module.device_count())] if is_readable else []
+    device_states = (
+        [module.get_rng_state(index) for index in range(module.device_count())]
+        if is_readable
+        else []
+    )
     states = torch.get_rng_state(), np.random.get_state(), random.getstate()
     try:
         yield
@@ -46,12 +51,16 @@ def _accelerator_module() -> Any:
     if accelerator is None:
         return None
     module = torch.get_device_module(accelerator)
-    # An initialized accelerator may have a device that was not visible when the devices were counted.
+    # An initialized accelerator may have a device that was not visible when the devices were
+    # counted.
     return module if _is_initialized(module) or _has_devices(module) else None
 
 
 def _is_initialized(module: Any) -> bool:
-    """Return whether an accelerator is initialized. One that has no lazy initialization always is."""
+    """Return whether an accelerator is initialized.
+
+    One that has no lazy initialization always is.
+    """
     return not hasattr(module, "is_initialized") or module.is_initialized()
 
 

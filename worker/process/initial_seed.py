@@ -1,4 +1,7 @@
-"""Seeds the global random generators before the script starts. Importing this module does not import torch."""
+"""Seeds the global random generators before the script starts.
+
+Importing this module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -21,4 +24,6 @@ def seed_generators(context: WorkerContext) -> None:
     else:
         return
     seed = hashlib.sha256(root.encode()).digest()[:8]
-    importlib.import_module("reknit.worker.process.global_generators").seed_all(int.from_bytes(seed) >> 1)
+    importlib.import_module("reknit.worker.process.global_generators").seed_all(
+        int.from_bytes(seed) >> 1
+    )

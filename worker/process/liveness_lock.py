@@ -3,9 +3,9 @@
     agent:  line = LivenessLock.make()   ── in the WorkerSpec, through the forkserver ──►   worker:  line.hold()
             line.broken(seconds)        blocks without holding the GIL until the worker's main thread exits
 
-The lock is a robust, process-shared pthread mutex in a shared memory page. When a process dies, the kernel first
-releases its robust locks. It then frees the memory (tens of milliseconds for hundreds of megabytes) and closes the
-sockets, and only then can the process be reaped.
+The lock is a robust, process-shared pthread mutex in a shared memory page. When a process dies, the
+kernel first releases its robust locks. It then frees the memory (tens of milliseconds for hundreds
+of megabytes) and closes the sockets, and only then can the process be reaped.
 
 An `exec` also releases the lock. A forked child of the worker does not hold it.
 """
@@ -37,17 +37,24 @@ _own: list[LivenessLock] = []  # The liveness lock of this process, if it is a w
 class LivenessLock:
     """A cross-process lock that the kernel releases when its holder dies, which lets a waiter detect the death.
 
-    The agent creates the lock and passes it to the worker by pickling, which only works while a process is being
-    spawned. Each process closes its own mapping of the shared page.
+    The agent creates the lock and passes it to the worker by pickling, which only works while a
+    process is being spawned. Each process closes its own mapping of the shared page.
     """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.mmap.restype = ctypes.c_void_p
-        self._libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+        self._libc.mmap.argtypes = [
+            ctypes.c_void_p,
+            ctypes.c_size_t,
+            *[ctypes.c_int] * 3,
+            ctypes.c_long,
+        ]
         # Python's mmap would keep a duplicate descriptor and unmap the page on garbage collection.
-        page = self._libc.mmap(None, _PAGE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0)
+        page = self._libc.mmap(
+            None, _PAGE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0
+        )
         if page in (None, ctypes.c_void_p(-1).value):
             number = ctypes.get_errno()
             raise OSError(number, f"mmap: {os.strerror(number)}")
@@ -56,11 +63,15 @@ class LivenessLock:
         self._holder = ctypes.c_int.from_address(page + _HOLDER)
         self._note = ctypes.c_int64.from_address(page + _NOTE)
         self._step = ctypes.c_int64.from_address(page + _STEP)
-        self._mapped = threading.Lock()  # One thread may close the page while another reads the note.
+        # One thread may close the page while another reads the note.
+        self._mapped = threading.Lock()
 
     @classmethod
     def make(cls) -> Self:
-        """Create the lock, unlocked. Raise `OSError` if resources are exhausted or the C library is not supported."""
+        """Create the lock, unlocked.
+
+        Raise `OSError` if resources are exhausted or the C library is not supported.
+        """
         fd = memfd.create("reknit-lifeline")
         try:
             os.ftruncate(fd, _PAGE)
@@ -79,7 +90,9 @@ class LivenessLock:
     def _initialize(self) -> None:
         kind = ctypes.create_string_buffer(256)
         _check(self._libc.pthread_mutexattr_init(kind), "pthread_mutexattr_init")
-        _check(self._libc.pthread_mutexattr_setpshared(kind, _SHARED), "pthread_mutexattr_setpshared")
+        _check(
+            self._libc.pthread_mutexattr_setpshared(kind, _SHARED), "pthread_mutexattr_setpshared"
+        )
         _check(self._libc.pthread_mutexattr_setrobust(kind, _ROBUST), "pthread_mutexattr_setrobust")
         _check(self._libc.pthread_mutex_init(self._mutex, kind), "pthread_mutex_init")
         self._libc.pthread_mutexattr_destroy(kind)
@@ -96,7 +109,10 @@ class LivenessLock:
 
     @property
     def note(self) -> int:
-        """An integer that the lock's holder shares with the waiting process; 0 if unset. Readable after `close`."""
+        """An integer that the lock's holder shares with the waiting process; 0 if unset.
+
+        Readable after `close`.
+        """
         with self._mapped:
             return int(self._note.value)
 
@@ -115,7 +131,10 @@ class LivenessLock:
         self._step.value = number
 
     def fileno(self) -> int:
-        """Return the file descriptor of the lock's shared memory. It is valid until `sent` is called."""
+        """Return the file descriptor of the lock's shared memory.
+
+        It is valid until `sent` is called.
+        """
         return self._fd
 
     def hold(self) -> None:
@@ -127,7 +146,10 @@ class LivenessLock:
         self._holder.value = os.getpid()
 
     def broken(self, seconds: float) -> bool:
-        """Wait up to `seconds` for the process that holds the lock to die or call exec. Returns False on timeout."""
+        """Wait up to `seconds` for the process that holds the lock to die or call exec.
+
+        Returns False on timeout.
+        """
         until = time.time() + seconds  # pthread_mutex_timedlock only accepts wall-clock time.
         at = (ctypes.c_long * 2)(int(until), int(until % 1 * 1e9))
         code = int(self._libc.pthread_mutex_timedlock(self._mutex, at))
@@ -141,13 +163,19 @@ class LivenessLock:
         return code == errno.EOWNERDEAD
 
     def sent(self) -> None:
-        """Close the lock's file descriptor after it has been passed to the worker. The lock remains usable."""
+        """Close the lock's file descriptor after it has been passed to the worker.
+
+        The lock remains usable.
+        """
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
     def close(self) -> None:
-        """Unmap the lock's shared memory. No thread of this process may hold or wait for the lock afterward."""
+        """Unmap the lock's shared memory.
+
+        No thread of this process may hold or wait for the lock afterward.
+        """
         if self._page:
             with self._mapped:
                 self._note = ctypes.c_int64(self._note.value)
@@ -187,7 +215,8 @@ def unsupported_reason() -> str:
         if line.holder and line.broken(_PROOF_SECONDS):
             line.close()
             return ""
-    except (OSError, ValueError, AttributeError) as error:  # AttributeError means that the C library lacks a function.
+    except (OSError, ValueError, AttributeError) as error:
+        # AttributeError means that the C library lacks a function.
         return f"{type(error).__name__}: {error}"
     # Keep the page mapped, because the kernel may still refer to the mutex in it.
     return "this kernel does not report the death of a robust lock's owner"

@@ -23,20 +23,26 @@ def total_memory(root: Path = ROOT, own: Path = OWN) -> int:
     """Return the memory in bytes that this process may use: the minimum over the machine and its cgroups."""
     limits = [int(psutil.virtual_memory().total)]
     for directory, limit, _, _ in _groups(root, own):
-        with contextlib.suppress(OSError, ValueError):  # The memory controller is missing, or the limit is `max`.
+        # The memory controller is missing, or the limit is `max`.
+        with contextlib.suppress(OSError, ValueError):
             limits.append(int((directory / limit).read_text()))
     return min(limits)
 
 
 def _available_in_cgroups(root: Path, own: Path) -> Iterator[int]:
-    """Yield the bytes available under each cgroup memory limit. Reclaimable page cache counts as available."""
+    """Yield the bytes available under each cgroup memory limit.
+
+    Reclaimable page cache counts as available.
+    """
     for directory, limit, used, files in _groups(root, own):
         try:
             max_bytes = int((directory / limit).read_text())
             if max_bytes >= _NO_LIMIT:
                 continue
             lines = (directory / "memory.stat").read_text().splitlines()
-            cached = next((int(line.split()[1]) for line in lines if line.startswith(f"{files} ")), 0)
+            cached = next(
+                (int(line.split()[1]) for line in lines if line.startswith(f"{files} ")), 0
+            )
             yield max(0, max_bytes - int((directory / used).read_text()) + cached)
         except (OSError, ValueError):
             continue  # The memory controller is missing, or the limit is `max`.
@@ -57,9 +63,11 @@ def _parse_groups(root: Path, text: str) -> tuple[tuple[Path, str, str, str], ..
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if number == "0" and not controllers:
-            top, names = root, ("memory.max", "memory.current", "inactive_file")
+            top = root
+            names = ("memory.max", "memory.current", "inactive_file")
         elif "memory" in controllers.split(","):  # cgroup v1
-            top, names = root / "memory", ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
+            top = root / "memory"
+            names = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
         else:
             continue
         below = Path(path.strip("/"))

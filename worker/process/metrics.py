@@ -1,4 +1,7 @@
-"""The public function ``reknit.log``, and the latest value of each metric. This module does not import torch."""
+"""The public function ``reknit.log``, and the latest value of each metric.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -24,20 +27,24 @@ _MAX_NAME_LENGTH = 200
 
 
 def log(**metrics: SupportsFloat) -> None:
-    """Report metrics to ``reknit status``, the dashboard and Prometheus. The name ``loss`` selects the loss curve.
+    """Report metrics to ``reknit status``, the dashboard and Prometheus.
 
-    The call is cheap enough for every step. It does not communicate, and does not wait for the device: a tensor on an
-    accelerator is copied in the background, about once per second, and is reported by a later call or step.
-    Under ``python`` or ``torchrun``, the values are not reported. Call it outside compiled functions and captured CUDA
-    graphs.
+    The name ``loss`` selects the loss curve.
 
-    Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or, in ring mode, from
-    the owner of the first slot, so all workers must log it; :meth:`Step.log` computes means over the global batch.
-    A process can report the loss and 63 other metrics. With :class:`State` in restart mode, a spike of ``loss``
-    raises the ``loss-spike`` alert and protects an earlier checkpoint.
+    The call is cheap enough for every step. It does not communicate, and does not wait for the
+    device: a tensor on an accelerator is copied in the background, about once per second, and is
+    reported by a later call or step. Under ``python`` or ``torchrun``, the values are not reported.
+    Call it outside compiled functions and captured CUDA graphs.
 
-    In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a checkpoint at the end
-    of the current iteration of :meth:`State.loop`. If that iteration is a training step, all ranks must log it.
+    Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or,
+    in ring mode, from the owner of the first slot, so all workers must log it; :meth:`Step.log`
+    computes means over the global batch. A process can report the loss and 63 other metrics. With
+    :class:`State` in restart mode, a spike of ``loss`` raises the ``loss-spike`` alert and protects
+    an earlier checkpoint.
+
+    In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a
+    checkpoint at the end of the current iteration of :meth:`State.loop`. If that iteration is a
+    training step, all ranks must log it.
 
     Args:
         **metrics: Real numbers, or tensors with one element. A ``DTensor`` must be replicated.
@@ -53,9 +60,12 @@ def log(**metrics: SupportsFloat) -> None:
     for name, value in metrics.items():
         if (scalar := _as_scalar(value)) is None:
             raise UsageError(
-                f"the metric {name!r} must be a real number or a real tensor with one element, not a "
-                f"{_describe(value)}",
-                hint="reduce it first, for example with mean(), or with full_tensor() if it is a DTensor",
+                f"the metric {name!r} must be a real number or a real tensor with one element, "
+                f"not a {_describe(value)}",
+                hint=(
+                    "reduce it first, for example with mean(), or with full_tensor() if it is a "
+                    "DTensor"
+                ),
             )
         recorder.record(name, scalar)
 
@@ -75,7 +85,10 @@ def _describe(value: Any) -> str:
 
 
 def _as_scalar(value: Any) -> float | torch.Tensor | None:
-    """Return a value as a float or, if it is on an accelerator, as a local tensor. Return None if it is no scalar."""
+    """Return a value as a float or, if it is on an accelerator, as a local tensor.
+
+    Return None if it is no scalar.
+    """
     if isinstance(value, float | int):
         return float(value)
     if not isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
@@ -150,18 +163,28 @@ class Recorder:
 
     def take_new(self) -> dict[str, float]:
         """Return the metrics that have been recorded since the previous call."""
-        before, self._taken = self._taken, self.latest()
-        return {name: logged.value for name, logged in self._taken.items() if logged is not before.get(name)}
+        before = self._taken
+        self._taken = self.latest()
+        return {
+            name: logged.value
+            for name, logged in self._taken.items()
+            if logged is not before.get(name)
+        }
 
     def _accept(self, name: str) -> bool:
         if not (0 < len(name) <= _MAX_NAME_LENGTH and name.isprintable()):
             reason = f"a name must have 1 to {_MAX_NAME_LENGTH} printable characters"
-            warn_once("metric names", f"warning: reknit.log ignores the metric {name!r}, because {reason}")
+            warn_once(
+                "metric names", f"warning: reknit.log ignores the metric {name!r}, because {reason}"
+            )
             return False
         # One place is reserved, so that other metrics cannot displace the loss.
         if name != "loss" and len(self._next_copy_at.keys() - {"loss"}) >= MAX_METRICS - 1:
             reason = f"it reports at most {MAX_METRICS - 1} metrics besides the loss"
-            warn_once("metrics", f"warning: reknit.log ignores {name!r} and further new metrics, because {reason}")
+            warn_once(
+                "metrics",
+                f"warning: reknit.log ignores {name!r} and further new metrics, because {reason}",
+            )
             return False
         self._next_copy_at[name] = 0.0
         return True

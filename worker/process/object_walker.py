@@ -42,16 +42,22 @@ def walk(
         children: list[tuple[str, Any]] = []
         with contextlib.suppress(Exception):  # A proxy, or a subclass of dict, may raise anything.
             children = _children(value, depth) if depth < max_depth and descend(value) else []
-        todo += [(root, f"{path}.{key}" if path else key, item, depth + 1) for key, item in children]
+        todo += [
+            (root, f"{path}.{key}" if path else key, item, depth + 1) for key, item in children
+        ]
 
 
 def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
     if isinstance(value, ModuleType) and depth:
         return []
     if isinstance(value, dict):
-        # The keys of an optimizer's state are parameters, and formatting a tensor takes milliseconds.
+        # The keys of an optimizer's state are parameters, and formatting a tensor takes
+        # milliseconds.
         entries = enumerate(itertools.islice(value.items(), _MAX_ITEMS))
-        return [(str(key if isinstance(key, str | int | float) else number), item) for number, (key, item) in entries]
+        return [
+            (str(key if isinstance(key, str | int | float) else number), item)
+            for number, (key, item) in entries
+        ]
     if isinstance(value, list | tuple):
         return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
     if isinstance(value, functools.partial):

@@ -1,7 +1,7 @@
 """Reports incorrect use of ring mode by a script: as an error early in a run, and as a one-time warning later.
 
-Failing early prevents a new run from training incorrectly. Warning later avoids aborting a run that has already trained
-for hours.
+Failing early prevents a new run from training incorrectly. Warning later avoids aborting a run that
+has already trained for hours.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ import sys
 from reknit._utils.errors import UnsupportedInRingMode
 
 EARLY = 10
-"""Number of steps at the start of a run during which misuse raises an error instead of printing a warning."""
+"""Number of steps at the start of a run during which misuse raises an error instead of printing a
+warning.
+"""
 
 _warned: set[str] = set()
 

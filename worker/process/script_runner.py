@@ -1,4 +1,7 @@
-"""Runs the user's script in a forked process as ``python script.py`` would. Both modes use this module."""
+"""Runs the user's script in a forked process as ``python script.py`` would.
+
+Both modes use this module.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,21 @@ from .preloading.standby import StandbyPlan
 def become_main_process() -> None:
     """Make ``multiprocessing`` treat this forked process as the main process of a program.
 
-    Otherwise the script's default start method would be ``forkserver``, and its child processes would be forked by the
-    agent's forkserver and outlive the script.
+    Otherwise the script's default start method would be ``forkserver``, and its child processes
+    would be forked by the agent's forkserver and outlive the script.
     """
     multiprocessing.set_start_method(None, force=True)
-    # The agent's temporary directory is kept, because its path is short enough for sockets and the agent removes it.
+    # The agent's temporary directory is kept, because its path is short enough for sockets and the
+    # agent removes it.
     stdlib_internals.reset_current_process()
     stdlib_internals.forget_forkserver()
 
 
 def reseed() -> None:
-    """Give preloaded libraries new random seeds, as a new interpreter would. Python reseeds ``random`` itself."""
+    """Give preloaded libraries new random seeds, as a new interpreter would.
+
+    Python reseeds ``random`` itself.
+    """
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()
     if (torch := sys.modules.get("torch")) is not None:
@@ -44,7 +51,8 @@ def reseed() -> None:
 def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | None:
     """Run a script as ``__main__``, and return the exception that ended it, including ``SystemExit``.
 
-    Unlike ``runpy``, this leaves the script's module in ``sys.modules``, where exit handlers and pickle expect it.
+    Unlike ``runpy``, this leaves the script's module in ``sys.modules``, where exit handlers and
+    pickle expect it.
 
     Args:
         script: Path of a source file, bytecode file, directory or zip file; or a module name.
@@ -53,7 +61,8 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
     """
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
-    if sys.version_info < (3, 14):  # Later versions evaluate annotations lazily, and this entry would hide them.
+    # Later versions evaluate annotations lazily, and this entry would hide them.
+    if sys.version_info < (3, 14):
         vars(main).update(__annotations__={})
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main
     sys.argv = [script, *args]
@@ -77,7 +86,10 @@ def script_directory(script: str, *, module: bool) -> str:
 
 
 def is_launcher_frame(frame: FrameType) -> bool:
-    """Return whether a frame belongs to the code that starts the script. Tracebacks omit such frames."""
+    """Return whether a frame belongs to the code that starts the script.
+
+    Tracebacks omit such frames.
+    """
     return frame.f_globals is globals()
 
 
@@ -97,7 +109,9 @@ def report(error: BaseException | None) -> int:
 def _load_path(main: ModuleType, script: str) -> CodeType:
     path = str(Path(script).absolute())
     if (importer := pkgutil.get_importer(path)) is not None:  # A directory or a zip file.
-        return _load_spec(main, importer.find_spec("__main__"), f"can't find '__main__' module in {path!r}")
+        return _load_spec(
+            main, importer.find_spec("__main__"), f"can't find '__main__' module in {path!r}"
+        )
     vars(main).update(__file__=path, __cached__=None)
     if path.endswith(".pyc"):
         main.__loader__ = loader = importlib.machinery.SourcelessFileLoader("__main__", path)
@@ -118,13 +132,21 @@ def _load_module(main: ModuleType, name: str) -> CodeType:
     return code
 
 
-def _load_spec(main: ModuleType, spec: importlib.machinery.ModuleSpec | None, missing: str) -> CodeType:
+def _load_spec(
+    main: ModuleType, spec: importlib.machinery.ModuleSpec | None, missing: str
+) -> CodeType:
     loader: Any = spec.loader if spec is not None else None
-    code: CodeType | None = loader.get_code(spec.name) if spec is not None and loader is not None else None
+    code: CodeType | None = (
+        loader.get_code(spec.name) if spec is not None and loader is not None else None
+    )
     if spec is None or code is None:
         raise SystemExit(f"{sys.executable}: {missing}")
     vars(main).update(
-        __file__=spec.origin, __cached__=spec.cached, __loader__=loader, __package__=spec.parent, __spec__=spec
+        __file__=spec.origin,
+        __cached__=spec.cached,
+        __loader__=loader,
+        __package__=spec.parent,
+        __spec__=spec,
     )
     return code
 
@@ -139,6 +161,8 @@ class WorkerSpec:
     args: tuple[str, ...]  # The user's arguments, unmodified.
     module: bool  # Whether `script` is a module name.
     threads: int  # Number of intra-op threads.
-    liveness_lock: LivenessLock | None = None  # The liveness lock that the worker holds and the agent waits on.
+    # The liveness lock that the worker holds and the agent waits on.
+    liveness_lock: LivenessLock | None = None
     low_priority: bool = False  # Whether to run at lower CPU priority until the worker is a member.
-    standby: StandbyPlan | None = None  # If given, the process imports packages and waits for its activation.
+    # If given, the process imports packages and waits for its activation.
+    standby: StandbyPlan | None = None

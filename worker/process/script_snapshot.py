@@ -3,7 +3,8 @@
     save(file, texts)      in the node's first worker, when the script reaches its training loop
     activate(file)         in a later worker, before the script starts
 
-A module is the user's if its file belongs neither to the standard library nor to an installed package.
+A module is the user's if its file belongs neither to the standard library nor to an installed
+package.
 """
 
 from __future__ import annotations
@@ -31,11 +32,18 @@ from reknit._utils.errors import WireError
 _LARGEST = 4 << 20
 """Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data."""
 _from_snapshot: dict[str, bytes] = {}
-"""The source that this process runs, for each file that has changed on disk since the snapshot was taken."""
-# `sysconfig` imports a module on first use, which must not happen while an import hook calls `is_user_file`.
-_INSTALLED_DIRS = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
+"""The source that this process runs, for each file that has changed on disk since the snapshot was
+taken.
+"""
+# `sysconfig` imports a module on first use, which must not happen while an import hook calls
+# `is_user_file`.
+_INSTALLED_DIRS = {
+    sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")
+}
 _REKNIT_DIRS = tuple(
-    Path(directory).resolve() for name in ("reknit", "reknit.worker") for directory in sys.modules[name].__path__
+    Path(directory).resolve()
+    for name in ("reknit", "reknit.worker")
+    for directory in sys.modules[name].__path__
 )
 
 
@@ -44,8 +52,13 @@ def read_loaded_sources() -> dict[str, bytes]:
     texts: dict[str, bytes] = {}
     main = sys.modules.get("__main__")
     for module in (main, *list(sys.modules.values())):
-        file = inspect.getattr_static(module, "__file__", None)  # `getattr` could load a lazy module.
-        if isinstance(file, str) and file.endswith(".py") and (module is main or is_user_file(file)):
+        # `getattr` could load a lazy module.
+        file = inspect.getattr_static(module, "__file__", None)
+        if (
+            isinstance(file, str)
+            and file.endswith(".py")
+            and (module is main or is_user_file(file))
+        ):
             with suppress(OSError):
                 path = Path(file).absolute()
                 if str(path) in _from_snapshot:
@@ -56,9 +69,12 @@ def read_loaded_sources() -> dict[str, bytes]:
 
 
 def digests(texts: Mapping[str, bytes]) -> dict[str, str]:
-    """Return a digest for each source file. Paths are relative to the script, whose location can differ by node.
+    """Return a digest for each source file.
 
-    Only line endings are ignored, because a checkout may convert them. Other white space can change what code means.
+    Paths are relative to the script, whose location can differ by node.
+
+    Only line endings are ignored, because a checkout may convert them. Other white space can change
+    what code means.
     """
     if not texts:
         return {}
@@ -74,7 +90,9 @@ def save(file: Path, texts: Mapping[str, bytes]) -> None:
     draft = file.with_name(f"{file.name}.{os.getpid()}")
     # If the disk is full, later workers load the current files, and their digests are compared.
     with suppress(OSError):
-        draft.write_bytes(msgpack_codec.pack({os.fsencode(name): text for name, text in texts.items()}))
+        draft.write_bytes(
+            msgpack_codec.pack({os.fsencode(name): text for name, text in texts.items()})
+        )
         with suppress(FileExistsError):
             os.link(draft, file)
     draft.unlink(missing_ok=True)
@@ -93,7 +111,10 @@ def activate(file: Path) -> tuple[str, ...]:
     Returns the files that have changed.
     """
     try:
-        texts = {os.fsdecode(name): text for name, text in msgpack_codec.unpack(file.read_bytes()).items()}
+        texts = {
+            os.fsdecode(name): text
+            for name, text in msgpack_codec.unpack(file.read_bytes()).items()
+        }
     except (OSError, WireError):
         return ()
     changed = {name: text for name, text in texts.items() if _current_source(name) != text}
@@ -121,7 +142,9 @@ def is_user_file(file: str) -> bool:
     return not inside and not any(map(path.resolve().is_relative_to, _REKNIT_DIRS))
 
 
-def _opener(before: Callable[[str], IO[bytes]], texts: Mapping[str, bytes]) -> Callable[[str], IO[bytes]]:
+def _opener(
+    before: Callable[[str], IO[bytes]], texts: Mapping[str, bytes]
+) -> Callable[[str], IO[bytes]]:
     def open_code(path: str) -> IO[bytes]:
         text = texts.get(str(Path(path).absolute()))
         return before(path) if text is None else io.BytesIO(text)
@@ -135,14 +158,20 @@ class _Finder(MetaPathFinder):
     def __init__(self, texts: Mapping[str, bytes]) -> None:
         self._texts = texts
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         """Return a spec that loads the module from the snapshot, or None if its file is unchanged."""
         spec = PathFinder.find_spec(name, path, target)
-        files = [spec.origin] if spec is not None and spec.origin else list(self._missing(name, path))
+        files = (
+            [spec.origin] if spec is not None and spec.origin else list(self._missing(name, path))
+        )
         for file in files:
             text = self._texts.get(str(Path(file).absolute()))
             if text is not None:
-                return importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file, text))
+                return importlib.util.spec_from_file_location(
+                    name, file, loader=_Loader(name, file, text)
+                )
         return None
 
     def _missing(self, name: str, path: Sequence[str] | None) -> Iterator[str]:

@@ -1,7 +1,10 @@
-"""Handles SIGTERM in a worker by exiting gracefully after the current step. The script's own handler also runs.
+"""Handles SIGTERM in a worker by exiting gracefully after the current step.
 
-Scripts and libraries often install a SIGTERM handler to save and exit, which replaces reknit's handler. Before each
-step, reknit therefore reinstalls its handler and chains it to the script's handler.
+The script's own handler also runs.
+
+Scripts and libraries often install a SIGTERM handler to save and exit, which replaces reknit's
+handler. Before each step, reknit therefore reinstalls its handler and chains it to the script's
+handler.
 """
 
 from __future__ import annotations
@@ -24,13 +27,18 @@ _pid = 0
 
 
 def install_handler(leave: Callable[[], None]) -> None:
-    """Install a SIGTERM handler that calls `leave`. Processes that the script forks do not inherit it."""
+    """Install a SIGTERM handler that calls `leave`.
+
+    Processes that the script forks do not inherit it.
+    """
     global _leave, _pid
-    _leave, _pid = leave, os.getpid()
+    _leave = leave
+    _pid = os.getpid()
     signal.signal(signal.SIGTERM, _handle)
     forking = threading.local()
 
-    # Python discards a signal that reaches a child before its fork hooks, and `Pool.terminate()` would wait forever.
+    # Python discards a signal that reaches a child before its fork hooks, and `Pool.terminate()`
+    # would wait forever.
     def block() -> None:
         forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
@@ -64,7 +72,8 @@ def has_script_handler() -> bool:
 
 def ignore_in_parent() -> None:
     """Ignore SIGTERM in this process but not in its children, so that a forkserver survives a node-wide SIGTERM."""
-    own, signals = os.getpid(), {signal.SIGTERM}
+    own = os.getpid()
+    signals = {signal.SIGTERM}
 
     def before() -> None:
         if os.getpid() == own:  # Children inherit these fork hooks.
@@ -105,4 +114,6 @@ def _forget() -> None:
     global _leave  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = None
     if signal.getsignal(signal.SIGTERM) is _handle:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL if _script_handler is None else _script_handler)
+        signal.signal(
+            signal.SIGTERM, signal.SIG_DFL if _script_handler is None else _script_handler
+        )

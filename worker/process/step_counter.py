@@ -1,7 +1,8 @@
 """A rank's completed steps and the time that it has spent saving, in memory that the rank shares with its agent.
 
-A rank that aborts or receives SIGKILL cannot report its last step, and a periodic report would be out of date. The
-agent therefore reads the counter itself, even after the rank has exited. Counting a step needs no system call.
+A rank that aborts or receives SIGKILL cannot report its last step, and a periodic report would be
+out of date. The agent therefore reads the counter itself, even after the rank has exited. Counting
+a step needs no system call.
 """
 
 from __future__ import annotations
@@ -27,19 +28,23 @@ class Reading(NamedTuple):
 
     step: int = UNKNOWN  # The number of completed steps, including those before the latest restart.
     step_at: float = 0.0  # The monotonic time at which that step was completed or restored.
-    saving_before: float = 0.0  # Seconds for which saving has blocked this process before `step_at`.
+    # Seconds for which saving has blocked this process before `step_at`.
+    saving_before: float = 0.0
     saving_after: float = 0.0  # The same after `step_at`.
     snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
     is_saving: int = 0  # 1 while saving blocks the process.
-    launched_step: int = UNKNOWN  # Like `step`, but with the steps that may still be queued on the accelerator.
-    in_first_accumulation: int = 0  # 1 while the process has gradients, but has not completed any optimizer step.
+    # Like `step`, but with the steps that may still be queued on the accelerator.
+    launched_step: int = UNKNOWN
+    # 1 while the process has gradients, but has not completed any optimizer step.
+    in_first_accumulation: int = 0
 
 
 class StepCounter:
     """A rank's count of completed steps.
 
     Attributes:
-        descriptor: The file that holds the count. The rank sends it to its agent, which passes it to :func:`read`.
+        descriptor: The file that holds the count. The rank sends it to its agent, which passes it
+            to :func:`read`.
     """
 
     def __init__(self) -> None:
@@ -84,5 +89,12 @@ class StepCounter:
 
 
 def read(descriptor: int | None) -> Reading:
-    """Return the contents of a rank's step counter. The step is `UNKNOWN` if the rank has not sent a counter."""
-    return Reading() if descriptor is None else Reading(*_LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0)))
+    """Return the contents of a rank's step counter.
+
+    The step is `UNKNOWN` if the rank has not sent a counter.
+    """
+    return (
+        Reading()
+        if descriptor is None
+        else Reading(*_LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0)))
+    )

@@ -1,6 +1,8 @@
-"""The workers' side of an all-reduce through reduction servers. See docs/design/reduction-servers.md.
+"""The workers' side of an all-reduce through reduction servers.
 
-`pool` keeps a connection to each server. `plan` decides whether to use the servers, and what each worker sends to them.
-`exchange` agrees on that plan with the other workers and transfers the chunks, in both modes. `ring_transport` is the
-transport of ring mode.
+See docs/design/reduction-servers.md.
+
+`pool` keeps a connection to each server. `plan` decides whether to use the servers, and what each
+worker sends to them. `exchange` agrees on that plan with the other workers and transfers the
+chunks, in both modes. `ring_transport` is the transport of ring mode.
 """

@@ -6,7 +6,8 @@
     transfer.wait(chunk)
     failed = exchange.agree(slots, workload, transfer.failed)   # Unless `exchange.confirm` returns True.
 
-The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without any.
+The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without
+any.
 """
 
 from __future__ import annotations
@@ -72,7 +73,12 @@ class Transfer:
     """
 
     def __init__(
-        self, chunks: Sequence[Chunk], servers: Sequence[str], role: Role, number: int, monitor: LinkMonitor
+        self,
+        chunks: Sequence[Chunk],
+        servers: Sequence[str],
+        role: Role,
+        number: int,
+        monitor: LinkMonitor,
     ) -> None:
         self.chunks = chunks
         self.role = role
@@ -87,15 +93,28 @@ class Transfer:
         return [chunk for chunk, server in self._servers.items() if server in servers]
 
     def begin(
-        self, connection: ServerConnection, described: Round, chunks: Sequence[Chunk], result: Buffer, window: int
+        self,
+        connection: ServerConnection,
+        described: Round,
+        chunks: Sequence[Chunk],
+        result: Buffer,
+        window: int,
     ) -> None:
         """Start the round of one server. See `plan.window` for the last argument."""
-        into = [result[chunk.start : chunk.end if self.role.downloads else chunk.start].data for chunk in chunks]
+        into = [
+            result[chunk.start : chunk.end if self.role.downloads else chunk.start].data
+            for chunk in chunks
+        ]
         before = connection.begin(described, into)
-        self._places |= {chunk: _Place(connection, n, before + n, window) for n, chunk in enumerate(chunks)}
+        self._places |= {
+            chunk: _Place(connection, n, before + n, window) for n, chunk in enumerate(chunks)
+        }
 
     def upload(self, chunk: Chunk, terms: Sequence[Buffer]) -> None:
-        """Queue this worker's terms of a chunk, one for each of `role.uploads`. This does not block."""
+        """Queue this worker's terms of a chunk, one for each of `role.uploads`.
+
+        This does not block.
+        """
         for term in terms:
             connection, piece, before, window = self._places[chunk]
             connection.upload(self._number, piece, term.data, after=before + 1 - window)
@@ -104,12 +123,15 @@ class Transfer:
         """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
 
         Returns:
-            False if the chunk's server has failed, or has not sent the sum within `timeout` seconds.
+            False if the chunk's server has failed, or has not sent the sum within `timeout`
+            seconds.
         """
         assert self.role.downloads
         connection, _, before, _ = self._places[chunk]
         connection.awaited = before + 1
-        if not self._monitor.wait_until(lambda: connection.received > before or connection.closed.is_set(), timeout):
+        if not self._monitor.wait_until(
+            lambda: connection.received > before or connection.closed.is_set(), timeout
+        ):
             connection.close()
         if connection.received <= before:
             self.failed.add(self._servers[chunk])
@@ -125,11 +147,14 @@ class ServerExchange:
         report: Publishes a new choice. Only the first worker calls it.
 
     Attributes:
-        shares: The fraction of the chunks that each server adds. Empty if the workers add all chunks themselves.
+        shares: The fraction of the chunks that each server adds. Empty if the workers add all
+            chunks themselves.
         slots: This worker's slots at the latest agreement.
     """
 
-    def __init__(self, context: WorkerContext, pool: ServerPool, report: Callable[[ReductionSelected], None]) -> None:
+    def __init__(
+        self, context: WorkerContext, pool: ServerPool, report: Callable[[ReductionSelected], None]
+    ) -> None:
         self.shares: Mapping[str, float] = {}
         self.slots = range(0)
         self._context = context
@@ -139,7 +164,8 @@ class ServerExchange:
         self._group: tuple[Peers, LinkMonitor] | None = None
         self._offers: Sequence[Offer] = ()
         self._workload = Workload(0, 1, in_ring=False)
-        # This worker's connections to the servers that all workers could use at the latest agreement.
+        # This worker's connections to the servers that all workers could use at the latest
+        # agreement.
         self._agreed: dict[str, ServerConnection] | None = {} if self._automatic else None
         self._measured: dict[str, Measurement] = {}
         self._reported: tuple[frozenset[str], frozenset[str]] | None = None
@@ -147,11 +173,16 @@ class ServerExchange:
         self._in_flight = False
 
     def use(self, peers: Peers, monitor: LinkMonitor) -> None:
-        """Start over with a new group of workers. `monitor` ends all waits for servers if that group breaks."""
+        """Start over with a new group of workers.
+
+        `monitor` ends all waits for servers if that group breaks.
+        """
         if self._group is not None:
             self._group[1].close()
-        self._group, self._pool.wake = (peers, monitor), monitor.wake
-        self.shares, self._transfers = {}, 0
+        self._group = (peers, monitor)
+        self._pool.wake = monitor.wake
+        self.shares = {}
+        self._transfers = 0
         if self._agreed:
             self._agreed = None
 
@@ -162,23 +193,42 @@ class ServerExchange:
 
     @property
     def has_servers(self) -> bool:
-        """Whether any server was available at the latest agreement. The answer is the same on all workers."""
+        """Whether any server was available at the latest agreement.
+
+        The answer is the same on all workers.
+        """
         return bool(self._agreed)
 
-    def agree(self, slots: range, workload: Workload, failed: Collection[str] = ()) -> frozenset[str]:
+    def agree(
+        self, slots: range, workload: Workload, failed: Collection[str] = ()
+    ) -> frozenset[str]:
         """Update `shares` together with all other workers, and return the servers that have failed for any of them.
 
         Args:
             slots: The slots that this worker owns.
             workload: The all-reduce to plan for.
-            failed: The servers that have failed for this worker. They are not used before the next agreement.
+            failed: The servers that have failed for this worker. They are not used before the next
+                agreement.
         """
         assert self._group is not None
-        context, draining, connections = self._context, self._pool.draining(), self._pool.usable()
+        context = self._context
+        draining = self._pool.draining()
+        connections = self._pool.usable()
         servers = {name: Connected(one.id, one.host) for name, one in connections.items()}
-        offer = Offer(context.node, context.host, slots.start, slots.stop, servers, self._measured, frozenset(failed))
-        self._offers, self._workload, self.slots = self._group[0].all_gather(offer, Offer), workload, slots
-        # Closing a connection earlier could abort a round whose sums another worker is still receiving.
+        offer = Offer(
+            context.node,
+            context.host,
+            slots.start,
+            slots.stop,
+            servers,
+            self._measured,
+            frozenset(failed),
+        )
+        self._offers = self._group[0].all_gather(offer, Offer)
+        self._workload = workload
+        self.slots = slots
+        # Closing a connection earlier could abort a round whose sums another worker is still
+        # receiving.
         self._in_flight = False
         failed_anywhere = frozenset[str]().union(*(offer.failed for offer in self._offers))
         self._pool.disconnect(failed_anywhere)
@@ -194,7 +244,8 @@ class ServerExchange:
     def confirm(self, failed: Collection[str], workload: Workload) -> bool:
         """Return whether no server has `failed` for any worker, and the latest agreement is still valid.
 
-        All workers call this together. If it returns True, they can omit `agree`, whose messages are much larger.
+        All workers call this together. If it returns True, they can omit `agree`, whose messages
+        are much larger.
         """
         assert self._group is not None
         is_unchanged = self._group[0].is_true_on_all(not failed and not self.is_outdated)
@@ -203,11 +254,16 @@ class ServerExchange:
 
     def split(self, shape: Shape) -> list[Chunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        size = plan.chunk_size(shape.gradient_bytes, [self._measured[server].rate for server in self.shares])
+        size = plan.chunk_size(
+            shape.gradient_bytes, [self._measured[server].rate for server in self.shares]
+        )
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
     def start(self, chunks: Sequence[Chunk], blocks: Blocks, result: Buffer) -> Transfer:
-        """Start to add chunks of a buffer through the agreed servers. All workers must pass the same chunks."""
+        """Start to add chunks of a buffer through the agreed servers.
+
+        All workers must pass the same chunks.
+        """
         roles = plan.roles(self._offers, blocks, in_ring=self._workload.in_ring)
         return self._start(chunks, self.shares, roles, blocks.size, result)
 
@@ -239,15 +295,24 @@ class ServerExchange:
         self._transfers += 1
         self._in_flight = True
         role = roles[peers.rank]
-        transfer = Transfer(chunks, plan.assign(len(chunks), shares), role, self._transfers, monitor)
+        transfer = Transfer(
+            chunks, plan.assign(len(chunks), shares), role, self._transfers, monitor
+        )
         for server in shares if role.uploads or role.downloads else ():
             if not (share := transfer.chunks_of({server})):
                 continue
-            workers = [(offer.servers[server].id, role) for offer, role in zip(self._offers, roles, strict=True)]
+            workers = [
+                (offer.servers[server].id, role)
+                for offer, role in zip(self._offers, roles, strict=True)
+            ]
             described = Round(
                 number=self._transfers,
                 block_size=block_size,
-                terms=tuple(Term(key, slots.start, slots.stop) for key, role in workers for slots in role.uploads),
+                terms=tuple(
+                    Term(key, slots.start, slots.stop)
+                    for key, role in workers
+                    for slots in role.uploads
+                ),
                 receivers=tuple(key for key, role in workers if role.downloads),
                 chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
                 probe=probe,
@@ -266,13 +331,18 @@ class ServerExchange:
         return plan.choose(self._offers, self._workload, rates, automatic=self._automatic)
 
     def _rate(self, name: str) -> float:
-        """Return the bandwidth of a server or of `LINKS`, and measure it if necessary. It is 0 if that fails."""
+        """Return the bandwidth of a server or of `LINKS`, and measure it if necessary.
+
+        It is 0 if that fails.
+        """
         if name not in self._measured:
             nodes = plan.count_nodes(self._offers)
             if name == LINKS:
-                rate, host = self._measure(self._probe_links), ""
+                rate = self._measure(self._probe_links)
+                host = ""
             else:
-                # A ring worker's heap never shrinks. All attempts share a mapping, so the last one has no page faults.
+                # A ring worker's heap never shrinks. All attempts share a mapping, so the last one
+                # has no page faults.
                 zeros = np.frombuffer(anonymous(max(_PROBE_BYTES)), np.uint8)
                 # The server receives the data of all nodes.
                 rate = nodes * self._measure(functools.partial(self._probe_server, name, zeros))
@@ -295,7 +365,8 @@ class ServerExchange:
         for size in _PROBE_BYTES:
             if (seconds := timed(size)) >= _PROBE_SECONDS:
                 break
-        # The first attempt includes TCP's slow start, and a single one may be delayed by other work.
+        # The first attempt includes TCP's slow start, and a single one may be delayed by other
+        # work.
         return size / min(seconds, timed(size)) if seconds < math.inf else 0.0
 
     def _probe_links(self, size: int) -> bool:
@@ -304,22 +375,33 @@ class ServerExchange:
         return True
 
     def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
-        """Add the first `size` bytes of `zeros` through a server. They are both the terms and the sums."""
+        """Add the first `size` bytes of `zeros` through a server.
+
+        They are both the terms and the sums.
+        """
         chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [math.inf]))
-        transfer = self._start(chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True)
+        transfer = self._start(
+            chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True
+        )
         for chunk in chunks:
             transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
         return not transfer.role.downloads or all(transfer.wait(chunk) for chunk in chunks)
 
     def _publish(self, choice: Choice, available: frozenset[str]) -> None:
         assert self._group is not None
-        previous, self._reported = self._reported, (frozenset(choice.shares), available)
+        previous = self._reported
+        self._reported = (frozenset(choice.shares), available)
         if previous == self._reported or self._group[0].rank != 0:
             return
-        bandwidth = {name: self._measured[name].rate for name in sorted(available) if name in self._measured}
+        bandwidth = {
+            name: self._measured[name].rate for name in sorted(available) if name in self._measured
+        }
         self._report(
             ReductionSelected(
-                run=self._context.run, shares=dict(choice.shares), bandwidth=bandwidth, reason=choice.reason
+                run=self._context.run,
+                shares=dict(choice.shares),
+                bandwidth=bandwidth,
+                reason=choice.reason,
             )
         )
         attributes = {"servers": ",".join(choice.shares), "reason": choice.reason}

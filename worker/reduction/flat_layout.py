@@ -1,8 +1,8 @@
 """The layout of the flat gradient buffer that is all-reduced in each step, and operations on such buffers.
 
-A buffer has one section per dtype for the gradients, followed by the *trailer*: the sections for module buffers, counts
-and the loss. It is sent in chunks, and its schema lists the tensors that it contains. `block_sum` defines the order in
-which buffers are added.
+A buffer has one section per dtype for the gradients, followed by the *trailer*: the sections for
+module buffers, counts and the loss. It is sent in chunks, and its schema lists the tensors that it
+contains. `block_sum` defines the order in which buffers are added.
 """
 
 from __future__ import annotations
@@ -24,11 +24,16 @@ from reknit.network.reduction.addition import ITEM_SIZES, Dtype, add
 
 _DTYPES: dict[str, Dtype] = {dtype: dtype for dtype in ITEM_SIZES}
 HUGE_PAGE_THRESHOLD = 1 << 22
-"""Buffers of at least this size use huge pages, so that the first access causes fewer page faults."""
+"""Buffers of at least this size use huge pages, so that the first access causes fewer page
+faults.
+"""
 
 
 class Section(msgspec.Struct, frozen=True):
-    """A byte range of the flat gradient buffer with one dtype. A ``raw`` section is copied, not summed."""
+    """A byte range of the flat gradient buffer with one dtype.
+
+    A ``raw`` section is copied, not summed.
+    """
 
     dtype: Dtype
     start: int
@@ -52,7 +57,10 @@ class Chunk:
 
 @dataclasses.dataclass(frozen=True)
 class Shape:
-    """The layout of a flat gradient buffer. It is the same on all workers, but can change between steps."""
+    """The layout of a flat gradient buffer.
+
+    It is the same on all workers, but can change between steps.
+    """
 
     sections: tuple[Section, ...]  # They are contiguous from offset 0.
     schema: bytes = b""  # The output of `pack_schema`.
@@ -72,7 +80,10 @@ class Shape:
         return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
 
     def ring_chunks(self, workers: int) -> tuple[Chunk, ...]:
-        """Split the buffer for a ring all-reduce. A small ring needs fewer chunks to keep all of its links busy."""
+        """Split the buffer for a ring all-reduce.
+
+        A small ring needs fewer chunks to keep all of its links busy.
+        """
         transfers = 2 * max(1, workers - 1)  # The number of links that each chunk crosses.
         return self.chunks(LARGE_PIECE if self.nbytes >= 2 * transfers * LARGE_PIECE else 0)
 
@@ -82,23 +93,33 @@ class Shape:
 
     def encode(self) -> bytes:
         """Serialize this buffer layout for transmission to other workers."""
-        return msgpack_codec.pack([[[s.dtype, s.start, s.end, s.gradients] for s in self.sections], self.schema])
+        return msgpack_codec.pack(
+            [[[s.dtype, s.start, s.end, s.gradients] for s in self.sections], self.schema]
+        )
 
     @staticmethod
     def decode(data: bytes) -> Shape:
         """Deserialize a gradient buffer layout. Raises `WireError` if the data is invalid."""
         try:
             sections, schema = msgpack_codec.unpack(data)
-            shape = Shape(tuple(Section(_DTYPES[d], int(a), int(b), bool(g)) for d, a, b, g in sections), b"" + schema)
+            shape = Shape(
+                tuple(Section(_DTYPES[d], int(a), int(b), bool(g)) for d, a, b, g in sections),
+                b"" + schema,
+            )
         except MALFORMED as error:
             raise WireError(f"invalid gradient buffer layout: {error}") from error
         ends = [0, *(s.end for s in shape.sections)]
-        if any(s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)):
+        if any(
+            s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)
+        ):
             raise WireError("the gradient buffer layout has gaps")
         return shape
 
     def empty(self) -> Buffer:
-        """Allocate an uninitialized gradient buffer with this layout. Raises `MemoryError` on failure."""
+        """Allocate an uninitialized gradient buffer with this layout.
+
+        Raises `MemoryError` on failure.
+        """
         if self.nbytes < HUGE_PAGE_THRESHOLD:
             return np.empty(self.nbytes, dtype=np.uint8)
         try:
@@ -111,7 +132,11 @@ class Shape:
 
 @functools.lru_cache(maxsize=4)
 def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
-    return tuple(Chunk(s.dtype, at, min(at + size, s.end)) for s in sections for at in range(s.start, s.end, size))
+    return tuple(
+        Chunk(s.dtype, at, min(at + size, s.end))
+        for s in sections
+        for at in range(s.start, s.end, size)
+    )
 
 
 @np.errstate(invalid="ignore", over="ignore")
@@ -144,11 +169,16 @@ class TensorSpec:
 
 def pack_schema(items: Sequence[TensorSpec]) -> bytes:
     """Serialize the descriptions of the tensors in a flat gradient buffer, given in layout order."""
-    return zlib.compress(msgpack_codec.pack([[i.name, i.dtype, list(i.shape), i.role] for i in items]), 1)
+    return zlib.compress(
+        msgpack_codec.pack([[i.name, i.dtype, list(i.shape), i.role] for i in items]), 1
+    )
 
 
 def unpack_schema(data: bytes) -> tuple[TensorSpec, ...]:
-    """Deserialize the tensor descriptions of a gradient buffer. Raises `WireError` if the data is invalid."""
+    """Deserialize the tensor descriptions of a gradient buffer.
+
+    Raises `WireError` if the data is invalid.
+    """
     try:
         plain = msgpack_codec.unpack(msgpack_codec.inflate(data)) if data else []
         return tuple(TensorSpec(str(n), str(d), tuple(map(int, s)), str(h)) for n, d, s, h in plain)
@@ -160,7 +190,8 @@ def schema_difference(here: bytes, there: bytes) -> str:
     """Describe the first difference between the tensors in two gradient buffers, or return "" if there is none."""
     ours, theirs = ({item.name: item for item in unpack_schema(data)} for data in (here, there))
     for name in sorted({*ours, *theirs}):
-        mine, other = ours.get(name), theirs.get(name)
+        mine = ours.get(name)
+        other = theirs.get(name)
         if mine == other:
             continue
         if mine is None or other is None:
@@ -181,8 +212,12 @@ class SchemaMismatch(ReknitError):
 
     def __init__(self, step: int, own: bytes, other: bytes) -> None:
         super().__init__(
-            f"the workers train different parameters in step {step}: {schema_difference(own, other)}",
-            hint="the set of trained parameters may depend only on the step number and on tracked state",
+            f"the workers train different parameters in step {step}: "
+            f"{schema_difference(own, other)}",
+            hint=(
+                "the set of trained parameters may depend only on the step number and on tracked "
+                "state"
+            ),
         )
 
 

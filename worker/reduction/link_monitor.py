@@ -1,7 +1,7 @@
 """Monitors the ring connections while the ring thread waits for something else.
 
-Neither a process group nor a reduction server reports that a worker has failed or that the membership has changed. Both
-can be detected because they close a ring connection.
+Neither a process group nor a reduction server reports that a worker has failed or that the
+membership has changed. Both can be detected because they close a ring connection.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ _POLL_INTERVAL = 0.05
 class LinkMonitor:
     """Waits for a condition or a blocking call, unless a ring connection closes or the membership changes."""
 
-    def __init__(self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]) -> None:
+    def __init__(
+        self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]
+    ) -> None:
         self._interrupted = interrupted
         self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._poll = select.poll()
@@ -36,24 +38,31 @@ class LinkMonitor:
         self._lock = threading.Lock()  # It prevents a write to a descriptor number that was reused.
         for link in (previous, following):
             if link is not None and link.fileno() >= 0:
-                # Only watch for the end of the stream. Frames from a faster neighbor would cause a busy loop.
+                # Only watch for the end of the stream. Frames from a faster neighbor would cause a
+                # busy loop.
                 self._poll.register(link.fileno(), select.POLLRDHUP)
                 self._sides[link.fileno()] = link.side
 
     def wake(self) -> None:
-        """Wake the thread that is blocked in `wait_until`. Any thread may call this, even after `close`."""
+        """Wake the thread that is blocked in `wait_until`.
+
+        Any thread may call this, even after `close`.
+        """
         with self._lock:
             if not self._closed:
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_write(self._eventfd, 1)
 
     def run_in_thread(
-        self, call: Callable[[], T], seconds: float | None = None, on_late_result: Callable[[T], Any] = lambda _: None
+        self,
+        call: Callable[[], T],
+        seconds: float | None = None,
+        on_late_result: Callable[[T], Any] = lambda _: None,
     ) -> T:
         """Run a blocking call on a new thread, and return its result.
 
-        The thread is abandoned if a link closes, the membership changes, or `seconds` elapse (`TimeoutError`). If the
-        call returns after that, `on_late_result` receives its result.
+        The thread is abandoned if a link closes, the membership changes, or `seconds` elapse
+        (`TimeoutError`). If the call returns after that, `on_late_result` receives its result.
         """
         done: Future[T] = Future()
 
@@ -69,17 +78,26 @@ class LinkMonitor:
             if not self.wait_until(done.done, seconds):
                 raise TimeoutError(f"timed out after {seconds:g} s")
         except BaseException:
-            done.add_done_callback(lambda done: None if done.exception() else on_late_result(done.result()))
+            done.add_done_callback(
+                lambda done: None if done.exception() else on_late_result(done.result())
+            )
             raise
         return done.result()
 
     def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait until `condition` is true, or return False after `seconds`. Raises an error if the ring breaks."""
+        """Wait until `condition` is true, or return False after `seconds`.
+
+        Raises an error if the ring breaks.
+        """
         deadline = None if seconds is None else time.monotonic() + seconds
         while not condition():
             if self._interrupted():
                 raise MembershipChangedError("the membership changed during the all-reduce")
-            left = _POLL_INTERVAL if deadline is None else min(_POLL_INTERVAL, deadline - time.monotonic())
+            left = (
+                _POLL_INTERVAL
+                if deadline is None
+                else min(_POLL_INTERVAL, deadline - time.monotonic())
+            )
             if left <= 0:
                 return False
             for descriptor, _ in self._poll.poll(max(1, round(left * 1000))):
@@ -87,7 +105,9 @@ class LinkMonitor:
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(self._eventfd)
                 else:
-                    raise LinkBroken(self._sides[descriptor], "the connection was closed by the peer or aborted")
+                    raise LinkBroken(
+                        self._sides[descriptor], "the connection was closed by the peer or aborted"
+                    )
         return True
 
     def close(self) -> None:

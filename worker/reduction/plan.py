@@ -1,6 +1,7 @@
 """Decides whether the workers use reduction servers, and what each worker and each server then does.
 
-All functions are pure. Every worker calls them with the same offers, so all workers get the same plan.
+All functions are pure. Every worker calls them with the same offers, so all workers get the same
+plan.
 """
 
 from __future__ import annotations
@@ -17,14 +18,21 @@ from reknit._utils.formatting import format_bandwidth, format_count
 from reknit.network.reduction.block_sum import Blocks
 
 LINKS = ""
-"""The name under which the bandwidth of the slowest link between the workers is stored with those of the servers."""
+"""The name under which the bandwidth of the slowest link between the workers is stored with those
+of the servers.
+"""
 _LATENCY = 0.001
-"""The seconds per worker that the additional control messages cost in each all-reduce through servers."""
+"""The seconds per worker that the additional control messages cost in each all-reduce through
+servers.
+"""
 _MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
-_CHUNKS_PER_SERVER = 32  # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
+# The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
+_CHUNKS_PER_SERVER = 32
 _MIN_CHUNK, _MAX_CHUNK = 64 << 10, 256 << 10  # Smaller chunks cost too much CPU time.
-_CHUNK_SECONDS = 0.002  # The longest time for which a chunk should occupy the link of the fastest server.
-_MIN_SLOW_CHUNK = 16 << 10  # A slow link carries few chunks per second, so small ones cost little CPU time there.
+# The longest time for which a chunk should occupy the link of the fastest server.
+_CHUNK_SECONDS = 0.002
+# A slow link carries few chunks per second, so small ones cost little CPU time there.
+_MIN_SLOW_CHUNK = 16 << 10
 _MIN_WINDOW = 2  # One chunk is uploaded while the sum of the previous one returns.
 _PROBE_WINDOW = 4  # In chunks, while the bandwidth is unknown.
 _WINDOW_SECONDS = 0.01  # Several round trips in a data center.
@@ -41,7 +49,8 @@ class Measurement(msgspec.Struct, frozen=True, array_like=True):
     """The result of a bandwidth probe."""
 
     rate: float  # Bytes per second in each direction.
-    nodes: int  # The number of nodes that sent data. With more nodes, a fast server may reach a higher rate.
+    # The number of nodes that sent data. With more nodes, a fast server may reach a higher rate.
+    nodes: int
     host: str  # The machine of the server, or empty for the links between the workers.
 
 
@@ -54,7 +63,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     end: int
     servers: dict[str, Connected] = {}
     measured: dict[str, Measurement] = {}
-    failed: frozenset[str] = frozenset()  # The servers that have failed to deliver a sum in this all-reduce.
+    # The servers that have failed to deliver a sum in this all-reduce.
+    failed: frozenset[str] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,17 +73,22 @@ class Workload:
 
     gradient_bytes: int
     block_size: int
-    in_ring: bool  # The workers are connected in a ring, so those on one node can pass on terms and sums.
+    # The workers are connected in a ring, so those on one node can pass on terms and sums.
+    in_ring: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Role:
-    """The part of one worker in an all-reduce through servers. Each range is a term: the sum of these slots."""
+    """The part of one worker in an all-reduce through servers.
+
+    Each range is a term: the sum of these slots.
+    """
 
     uploads: tuple[range, ...] = ()
     incoming: tuple[range, ...] = ()  # From the previous worker on this node.
     outgoing: tuple[range, ...] = ()  # To the next worker on this node.
-    downloads: bool = False  # Whether the sums come from the servers, and not from the previous worker.
+    # Whether the sums come from the servers, and not from the previous worker.
+    downloads: bool = False
     forwards: bool = False  # Whether the next worker receives the sums from this one.
 
 
@@ -81,18 +96,24 @@ class Role:
 class Choice:
     """The servers that the workers use, and the reason for that."""
 
-    shares: Mapping[str, float]  # Each server's fraction of the chunks. Empty if the workers add all chunks themselves.
+    # Each server's fraction of the chunks. Empty if the workers add all chunks themselves.
+    shares: Mapping[str, float]
     reason: str
 
 
 def roles(offers: Sequence[Offer], blocks: Blocks, *, in_ring: bool) -> list[Role]:
     """Return the role of each worker.
 
-    Consecutive workers on one node combine their slots into as few terms as the canonical order allows. Each term is
-    uploaded by the owner of its last slot. The first of these workers downloads the sums for all of them.
+    Consecutive workers on one node combine their slots into as few terms as the canonical order
+    allows. Each term is uploaded by the owner of its last slot. The first of these workers
+    downloads the sums for all of them.
     """
     groups = [list(group) for _, group in itertools.groupby(offers, lambda offer: offer.node)]
-    return [role for group in (groups if in_ring else [[o] for o in offers]) for role in _roles_on_node(group, blocks)]
+    return [
+        role
+        for group in (groups if in_ring else [[o] for o in offers])
+        for role in _roles_on_node(group, blocks)
+    ]
 
 
 def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
@@ -100,7 +121,14 @@ def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
 
     def unfinished_at(slot: int) -> tuple[range, ...]:
         """Return the partial sums of the term that contains both `slot` and the slot before it."""
-        return next((blocks.split(range(term.start, slot)) for term in terms if term.start < slot < term.stop), ())
+        return next(
+            (
+                blocks.split(range(term.start, slot))
+                for term in terms
+                if term.start < slot < term.stop
+            ),
+            (),
+        )
 
     return [
         Role(
@@ -120,7 +148,11 @@ def probe_roles(offers: Sequence[Offer]) -> list[Role]:
     found = []
     for offer in offers:
         is_first = offer.node not in nodes
-        found.append(Role(uploads=(range(len(nodes), len(nodes) + 1),), downloads=True) if is_first else Role())
+        found.append(
+            Role(uploads=(range(len(nodes), len(nodes) + 1),), downloads=True)
+            if is_first
+            else Role()
+        )
         nodes.add(offer.node)
     return found
 
@@ -128,12 +160,15 @@ def probe_roles(offers: Sequence[Offer]) -> list[Role]:
 def common_servers(offers: Sequence[Offer]) -> list[str]:
     """Return the servers that all workers are connected to and that have not failed, in alphabetical order."""
     failed = frozenset().union(*(offer.failed for offer in offers))
-    return sorted(name for name in offers[0].servers.keys() - failed if all(name in o.servers for o in offers))
+    return sorted(
+        name for name in offers[0].servers.keys() - failed if all(name in o.servers for o in offers)
+    )
 
 
 def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
     """Return the measurements of all workers, unless the job has grown or the server has moved since they were made."""
-    nodes, servers = count_nodes(offers), offers[0].servers
+    nodes = count_nodes(offers)
+    servers = offers[0].servers
     return {
         name: one
         for offer in reversed(offers)
@@ -147,7 +182,9 @@ def count_nodes(offers: Sequence[Offer]) -> int:
     return len({offer.node for offer in offers})
 
 
-def candidates(offers: Sequence[Offer], servers: Sequence[str], *, automatic: bool) -> list[str] | Choice:
+def candidates(
+    offers: Sequence[Offer], servers: Sequence[str], *, automatic: bool
+) -> list[str] | Choice:
     """Return the servers whose bandwidth is worth measuring, or else the choice to use none of them."""
     if not servers:
         return Choice({}, "no reduction server is connected to all workers")
@@ -156,20 +193,28 @@ def candidates(offers: Sequence[Offer], servers: Sequence[str], *, automatic: bo
     if not automatic:
         return list(servers)
     if count_nodes(offers) == 1:
-        return Choice({}, "all workers are on one node, so their gradients do not cross the network")
+        return Choice(
+            {}, "all workers are on one node, so their gradients do not cross the network"
+        )
     hosts = {offer.host for offer in offers}
     separate = [name for name in servers if offers[0].servers[name].host not in hosts]
-    return separate or Choice({}, "the reduction servers run on the workers' machines, so they add no bandwidth")
+    return separate or Choice(
+        {}, "the reduction servers run on the workers' machines, so they add no bandwidth"
+    )
 
 
-def choose(offers: Sequence[Offer], workload: Workload, rates: Mapping[str, float], *, automatic: bool) -> Choice:
+def choose(
+    offers: Sequence[Offer], workload: Workload, rates: Mapping[str, float], *, automatic: bool
+) -> Choice:
     """Divide the chunks among the servers, unless the choice is automatic and the servers would not be faster.
 
     Args:
-        rates: The bandwidth of each candidate in bytes per second, or 0 if its probe has failed. An automatic choice
-            also needs the entry `LINKS`.
+        rates: The bandwidth of each candidate in bytes per second, or 0 if its probe has failed. An
+            automatic choice also needs the entry `LINKS`.
     """
-    hosts = {name: offers[0].servers[name].host for name, rate in rates.items() if name != LINKS and rate}
+    hosts = {
+        name: offers[0].servers[name].host for name, rate in rates.items() if name != LINKS and rate
+    }
     if not hosts:
         return Choice({}, "no reduction server has completed its bandwidth probe")
     # The servers are measured one at a time, but those on one machine share its network interface.
@@ -182,22 +227,27 @@ def choose(offers: Sequence[Offer], workload: Workload, rates: Mapping[str, floa
     with_servers = _seconds_with_servers(offers, workload, rates[LINKS], total)
     without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
     reason = (
-        f"an all-reduce is predicted to take {1e3 * with_servers:.0f} ms with {format_count(len(shares), 'server')} "
-        f"({format_bandwidth(total)} in total) and {1e3 * without:.0f} ms without "
-        f"({format_bandwidth(rates[LINKS])} per node)"
+        f"an all-reduce is predicted to take {1e3 * with_servers:.0f} ms with "
+        f"{format_count(len(shares), 'server')} ({format_bandwidth(total)} in total) and "
+        f"{1e3 * without:.0f} ms without ({format_bandwidth(rates[LINKS])} per node)"
     )
     return Choice(shares if with_servers * _MIN_SPEEDUP < without else {}, reason)
 
 
-def _seconds_with_servers(offers: Sequence[Offer], workload: Workload, node_rate: float, server_rate: float) -> float:
-    uploads, downloads = collections.Counter[str](), collections.Counter[str]()
+def _seconds_with_servers(
+    offers: Sequence[Offer], workload: Workload, node_rate: float, server_rate: float
+) -> float:
+    uploads = collections.Counter[str]()
+    downloads = collections.Counter[str]()
     blocks = Blocks(workload.block_size, max(offer.end for offer in offers))
     for offer, role in zip(offers, roles(offers, blocks, in_ring=workload.in_ring), strict=True):
         uploads[offer.node] += len(role.uploads)
         downloads[offer.node] += role.downloads
     busiest_node = max(*uploads.values(), *downloads.values())
     all_nodes = max(uploads.total(), downloads.total())
-    return workload.gradient_bytes * max(busiest_node / node_rate, all_nodes / server_rate) + _LATENCY * len(offers)
+    return workload.gradient_bytes * max(
+        busiest_node / node_rate, all_nodes / server_rate
+    ) + _LATENCY * len(offers)
 
 
 def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
@@ -214,8 +264,9 @@ def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
     """Return the size of a chunk in bytes. It is a power of two.
 
     Args:
-        rates: The bandwidth of each server in bytes per second, or infinity if it is unknown. On a slow link, even the
-            smallest `window` of large chunks would fill the queues of the network.
+        rates: The bandwidth of each server in bytes per second, or infinity if it is unknown. On a
+            slow link, even the smallest `window` of large chunks would fill the queues of the
+            network.
     """
     wanted = max(gradient_bytes // (_CHUNKS_PER_SERVER * len(rates)), _MIN_CHUNK)
     limit = max(_CHUNK_SECONDS * max(rates), _MIN_SLOW_CHUNK)
@@ -225,8 +276,8 @@ def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
 def window(chunk_bytes: int, measured: Measurement | None) -> int:
     """Return how many chunks a worker may upload to a server ahead of the sums that the server has returned.
 
-    Without a limit, a worker's connections fill the queues of the network and advance at different speeds, which
-    delays the all-reduce.
+    Without a limit, a worker's connections fill the queues of the network and advance at different
+    speeds, which delays the all-reduce.
     """
     if measured is None:
         return _PROBE_WINDOW
@@ -237,8 +288,9 @@ def window(chunk_bytes: int, measured: Measurement | None) -> int:
 def assign(count: int, shares: Mapping[str, float]) -> list[str]:
     """Return the server of each of `count` chunks.
 
-    Each chunk goes to the server that would finish it first. Every prefix of the chunks is thus divided in proportion
-    to the shares, and all servers are busy as soon as the backward pass has produced the first gradients.
+    Each chunk goes to the server that would finish it first. Every prefix of the chunks is thus
+    divided in proportion to the shares, and all servers are busy as soon as the backward pass has
+    produced the first gradients.
     """
     finishes = sorted((1 / share, name) for name, share in shares.items())
     assigned = []

@@ -1,7 +1,8 @@
 """A worker's connections to the reduction servers of its run.
 
-Background threads open the connections and reopen them after a failure, so a training step never waits for a server to
-respond to a handshake. A server counts as failed if its connection closes or stays silent. No service decides that.
+Background threads open the connections and reopen them after a failure, so a training step never
+waits for a server to respond to a handshake. A server counts as failed if its connection closes or
+stays silent. No service decides that.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from reknit.network.reduction.rounds import PURPOSE, Round
 
 SILENCE = 2.0
 """Seconds without any data after which a server is considered frozen or unreachable."""
-_MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0  # Seconds between attempts to connect. The pause doubles after each failure.
+# Seconds between attempts to connect. The pause doubles after each failure.
+_MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0
 _MAX_WELCOME = 256
 
 _log = log.get("reduction")
@@ -57,7 +59,9 @@ class ServerConnection:
     """
 
     def __init__(self, sock: socket.socket, host: str, wake: Callable[[], None]) -> None:
-        self.id: int = msgpack_codec.typed(peer_connection.receive(sock, _MAX_WELCOME).get("connection"), int)
+        self.id: int = msgpack_codec.typed(
+            peer_connection.receive(sock, _MAX_WELCOME).get("connection"), int
+        )
         self.host = host
         self.received = self.awaited = 0
         self.draining = False
@@ -73,17 +77,24 @@ class ServerConnection:
     def begin(self, described: Round, into: Sequence[memoryview]) -> int:
         """Start a round, and return the number of sums that precede it.
 
-        `into` has the memory for the sum of each chunk, which is empty if this worker is not a receiver.
+        `into` has the memory for the sum of each chunk, which is empty if this worker is not a
+        receiver.
         """
-        before, self._requested = self._requested, self._requested + len(into)
+        before = self._requested
+        self._requested = self._requested + len(into)
         self._expected.extend((described.number, piece, view) for piece, view in enumerate(into))
         self._outgoing.put(_Frame(Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
         return before
 
     def upload(self, number: int, piece: int, term: memoryview, *, after: int) -> None:
-        """Queue a term, which must not change until the round has ended. It is sent once `after` sums have arrived."""
+        """Queue a term, which must not change until the round has ended.
+
+        It is sent once `after` sums have arrived.
+        """
         # A path with high latency needs more data in flight than the window allows.
-        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, after if self._has_window else 0))
+        self._outgoing.put(
+            _Frame(Kind.REDUCE, number, piece, term, after if self._has_window else 0)
+        )
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -130,7 +141,8 @@ class ServerConnection:
                     while self.received < frame.after and not self.closed.is_set():
                         self._progress.wait()
                 frame_io.send(self._sock, frame.kind, frame.number, frame.piece, frame.payload)
-                del frame  # Its payload would keep a whole buffer allocated while the connection is idle.
+                # Its payload would keep a whole buffer allocated while the connection is idle.
+                del frame
         except OSError:
             peer_connection.shutdown(self._sock)
 
@@ -139,7 +151,8 @@ class ServerPool:
     """Keeps a connection to each reduction server that has been offered to the run.
 
     Attributes:
-        wake: Called on a background thread whenever an awaited sum has arrived or a connection has ended.
+        wake: Called on a background thread whenever an awaited sum has arrived or a connection has
+            ended.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -148,18 +161,27 @@ class ServerPool:
         self._changed = threading.Condition()
         self._closed = False
         self._offers: dict[str, ReductionServerJoined] = {}
-        self._connections: dict[ServerConnection, str] = {}  # The name of each connection's server, oldest first.
+        # The name of each connection's server, oldest first.
+        self._connections: dict[ServerConnection, str] = {}
 
     def on_event(self, event: Event) -> None:
-        """Connect to a server that has joined, or stop reconnecting to one that has left. This does not block."""
-        if not isinstance(event, ReductionServerJoined | ReductionServerLeft) or event.run != self._context.run:
+        """Connect to a server that has joined, or stop reconnecting to one that has left.
+
+        This does not block.
+        """
+        if (
+            not isinstance(event, ReductionServerJoined | ReductionServerLeft)
+            or event.run != self._context.run
+        ):
             return
         with self._changed:
             known = self._offers.get(event.server)
             is_known = known is not None and known.address == event.address
             if isinstance(event, ReductionServerJoined) and not (is_known or self._closed):
                 self._offers[event.server] = event
-                threading.Thread(target=self._maintain, args=(event,), name="reduction-receive", daemon=True).start()
+                threading.Thread(
+                    target=self._maintain, args=(event,), name="reduction-receive", daemon=True
+                ).start()
             elif isinstance(event, ReductionServerLeft) and is_known:
                 del self._offers[event.server]
             self._changed.notify_all()
@@ -167,7 +189,11 @@ class ServerPool:
     def usable(self) -> dict[str, ServerConnection]:
         """Return the open connection to each server that is not draining."""
         with self._changed:
-            return {name: c for c, name in self._connections.items() if not (c.draining or c.closed.is_set())}
+            return {
+                name: c
+                for c, name in self._connections.items()
+                if not (c.draining or c.closed.is_set())
+            }
 
     def draining(self) -> list[ServerConnection]:
         """Return the connections whose servers wait for them to be closed."""
@@ -175,9 +201,14 @@ class ServerPool:
             return [connection for connection in self._connections if connection.draining]
 
     def disconnect(self, servers: Collection[str] | None = None) -> None:
-        """Close the connections to the given servers, or to all of them. They are reopened in the background."""
+        """Close the connections to the given servers, or to all of them.
+
+        They are reopened in the background.
+        """
         with self._changed:
-            connections = [c for c, name in self._connections.items() if servers is None or name in servers]
+            connections = [
+                c for c, name in self._connections.items() if servers is None or name in servers
+            ]
         for connection in connections:
             connection.close()
 
@@ -195,28 +226,47 @@ class ServerPool:
         def is_withdrawn() -> bool:
             return self._offers.get(offer.server) is not offer
 
-        pause, has_warned = _MIN_PAUSE, False
+        pause = _MIN_PAUSE
+        has_warned = False
         while not is_withdrawn():
             start = time.monotonic()
             try:
-                was_useful = self._connect_and_run(offer, is_withdrawn) or time.monotonic() - start > _MAX_PAUSE
+                was_useful = (
+                    self._connect_and_run(offer, is_withdrawn)
+                    or time.monotonic() - start > _MAX_PAUSE
+                )
             except (OSError, Broken, Refused, WireError) as error:
                 was_useful = False
-                # A refused connection only means that the server has exited, which the workers report together.
+                # A refused connection only means that the server has exited, which the workers
+                # report together.
                 if isinstance(error, Refused | TimeoutError) and not has_warned:
                     has_warned = True
-                    _log.warning("failed to connect to a reduction server", server=offer.server, reason=str(error))
+                    _log.warning(
+                        "failed to connect to a reduction server",
+                        server=offer.server,
+                        reason=str(error),
+                    )
             pause = _MIN_PAUSE if was_useful else min(2 * pause, _MAX_PAUSE)
             with self._changed:
                 self._changed.wait_for(is_withdrawn, pause)
 
-    def _connect_and_run(self, offer: ReductionServerJoined, is_withdrawn: Callable[[], bool]) -> bool:
+    def _connect_and_run(
+        self, offer: ReductionServerJoined, is_withdrawn: Callable[[], bool]
+    ) -> bool:
         """Open a connection, serve it until it ends, and return whether it has delivered any sum."""
         context = self._context
-        peer = Member(worker=offer.server, incarnation=0, node=offer.server, pid=offer.pid, address=offer.address)
+        peer = Member(
+            worker=offer.server,
+            incarnation=0,
+            node=offer.server,
+            pid=offer.pid,
+            address=offer.address,
+        )
         hello = Hello(context.job, PURPOSE, 0, context.worker, context.incarnation, offer.server)
         tls = MutualTls.of(context)
-        with peer_connection.connect(peer, hello, context.secret, cancelled=is_withdrawn, made=id, tls=tls) as sock:
+        with peer_connection.connect(
+            peer, hello, context.secret, cancelled=is_withdrawn, made=id, tls=tls
+        ) as sock:
             connection = ServerConnection(sock, split(offer.address)[0], lambda: self.wake())  # noqa: PLW0108 - It changes.
             with self._changed:
                 if is_withdrawn():
@@ -226,7 +276,11 @@ class ServerPool:
                 with contextlib.suppress(OSError, Broken):
                     connection.run()
             except WireError as error:
-                _log.warning("rejected a frame from a reduction server", server=offer.server, reason=str(error))
+                _log.warning(
+                    "rejected a frame from a reduction server",
+                    server=offer.server,
+                    reason=str(error),
+                )
             finally:
                 with self._changed:
                     del self._connections[connection]

@@ -15,7 +15,12 @@ from reknit.events import WorldChanged
 
 
 def rank_environment(
-    world: WorldChanged, rank: int, options: RankOptions, *, max_restarts: int, inherited: Mapping[str, str]
+    world: WorldChanged,
+    rank: int,
+    options: RankOptions,
+    *,
+    max_restarts: int,
+    inherited: Mapping[str, str],
 ) -> dict[str, str]:
     """Return the variables to add to the environment of a rank.
 
@@ -38,14 +43,23 @@ def rank_environment(
     }
     if options.tf_config:
         cluster = {"worker": [member.address for member in members]}
-        values["TF_CONFIG"] = json.dumps({"cluster": cluster, "task": {"type": "worker", "index": rank}})
+        values["TF_CONFIG"] = json.dumps(
+            {"cluster": cluster, "task": {"type": "worker", "index": rank}}
+        )
     nodes = [member.node for member in members]
-    lasting = lasting_environment(nodes, rank, options, max_restarts=max_restarts, inherited=inherited)
+    lasting = lasting_environment(
+        nodes, rank, options, max_restarts=max_restarts, inherited=inherited
+    )
     return lasting | {name: str(value) for name, value in values.items()}
 
 
 def lasting_environment(
-    nodes: Sequence[str], rank: int, options: RankOptions, *, max_restarts: int, inherited: Mapping[str, str]
+    nodes: Sequence[str],
+    rank: int,
+    options: RankOptions,
+    *,
+    max_restarts: int,
+    inherited: Mapping[str, str],
 ) -> dict[str, str]:
     """Return the variables of :func:`rank_environment` that stay the same in every attempt with the same ranks.
 
@@ -70,15 +84,21 @@ def lasting_environment(
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": inherited.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     if options.virtual_local_rank:
-        values |= {"LOCAL_RANK": 0, "CUDA_VISIBLE_DEVICES": _device(local_rank, inherited.get("CUDA_VISIBLE_DEVICES"))}
+        values |= {
+            "LOCAL_RANK": 0,
+            "CUDA_VISIBLE_DEVICES": _device(local_rank, inherited.get("CUDA_VISIBLE_DEVICES")),
+        }
     return {name: str(value) for name, value in values.items()}
 
 
 def uses_agent_store(world: WorldChanged) -> bool:
-    """Return whether the agent hosts the ``TCPStore`` for the ranks. Otherwise the script's rank 0 hosts it.
+    """Return whether the agent hosts the ``TCPStore`` for the ranks.
 
-    The agent does not host the store for a job with a single process, because that process may spawn its own ranks and
-    choose its own port. Those ranks would wait indefinitely for the agent to listen on that port.
+    Otherwise the script's rank 0 hosts it.
+
+    The agent does not host the store for a job with a single process, because that process may
+    spawn its own ranks and choose its own port. Those ranks would wait indefinitely for the agent
+    to listen on that port.
     """
     return len(world.members) > 1
 

@@ -17,7 +17,8 @@ from reknit.worker.process import agent_channel
 
 T = TypeVar("T")
 
-_GROUPS_INTERVAL = 1.0  # Seconds between two readings of the same process groups, whose timeouts a script can change.
+# Seconds between two readings of the same process groups, whose timeouts a script can change.
+_GROUPS_INTERVAL = 1.0
 
 
 class FlightRecorder:
@@ -25,11 +26,13 @@ class FlightRecorder:
 
     Args:
         agent: The socket to the agent.
-        required: Whether the user has asked for hang detection. If so, the rank exits instead of running without it.
+        required: Whether the user has asked for hang detection. If so, the rank exits instead of
+            running without it.
     """
 
     def __init__(self, agent: socket.socket, *, required: bool) -> None:
-        self._agent, self._required = agent, required
+        self._agent = agent
+        self._required = required
         self._available = True
         self._checked = False  # The recorder has shown a collective in the expected format.
         self._groups: list[torch_internals.GroupSettings] = []
@@ -59,7 +62,9 @@ class FlightRecorder:
     @property
     def shortest_timeout(self) -> float:
         """The seconds after which torch may end a wait of this rank."""
-        return min((timeout for group in self._groups for timeout in group.timeouts), default=math.inf)
+        return min(
+            (timeout for group in self._groups for timeout in group.timeouts), default=math.inf
+        )
 
     @property
     def sees_all_collectives(self) -> bool:
@@ -69,7 +74,10 @@ class FlightRecorder:
     def members(self, name: str) -> tuple[int, ...] | None:
         """Return the ranks of a process group, or None if it is unknown or has all ranks."""
         world = next((group.ranks for group in self._groups if group.is_default), None)
-        return next((group.ranks for group in self._groups if group.name == name and group.ranks != world), None)
+        return next(
+            (group.ranks for group in self._groups if group.name == name and group.ranks != world),
+            None,
+        )
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
         """Return whether :meth:`pending`, which is much slower, may find a collective."""
@@ -118,9 +126,13 @@ class FlightRecorder:
         except Exception as error:  # noqa: BLE001 - A changed private API can raise anything.
             self._available = False
             reason = f"{type(error).__name__}: {error}"
-            if self._required and not self._checked:  # A later error must not end a job that has been training.
+            # A later error must not end a job that has been training.
+            if self._required and not self._checked:
                 fail(self._agent, reason)
-            warning = f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang ({reason})"
+            warning = (
+                f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang "
+                f"({reason})"
+            )
             agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
             return None
 
@@ -128,10 +140,13 @@ class FlightRecorder:
 def fail(agent: socket.socket, reason: str) -> NoReturn:
     """End this rank, and the job without a restart, because the user has asked for hang detection that cannot work."""
     summary = (
-        f"--stuck-after and --hang-alert-after need hang detection, which is unavailable ({reason}); "
-        "remove the cause, or run without these options"
+        "--stuck-after and --hang-alert-after need hang detection, which is unavailable "
+        f"({reason}); remove the cause, or run without these options"
     )
     agent_channel.send(
-        agent, agent_channel.Raised(RankError(summary=summary, traceback="", origin=HANG_DETECTION.name, fatal=True))
+        agent,
+        agent_channel.Raised(
+            RankError(summary=summary, traceback="", origin=HANG_DETECTION.name, fatal=True)
+        ),
     )
     os._exit(UsageError.exit_code)

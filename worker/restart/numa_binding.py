@@ -1,7 +1,7 @@
 """Finds the CPUs to which ``--numa-binding`` binds each rank.
 
-torch's code for this initializes CUDA, which neither the agent nor a rank before its script may do. The agent therefore
-runs this module as a program, once.
+torch's code for this initializes CUDA, which neither the agent nor a rank before its script may do.
+The agent therefore runs this module as a program, once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,14 @@ async def find_cpus(mode: str) -> list[tuple[int, ...]]:
     """
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-m", __name__, mode, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+        sys.executable,
+        "-P",
+        "-m",
+        __name__,
+        mode,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=pipe,
+        stderr=pipe,
     )
     try:
         out, err = await process.communicate()
@@ -32,13 +39,21 @@ async def find_cpus(mode: str) -> list[tuple[int, ...]]:
         with suppress(ProcessLookupError):
             process.kill()
     if process.returncode:
-        cause = err.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {process.returncode}"
-        raise UsageError(f"failed to apply --numa-binding {mode}: {cause}", hint="remove the cause, or the option")
+        cause = (
+            err.decode(errors="replace").strip().rpartition("\n")[2]
+            or f"exit code {process.returncode}"
+        )
+        raise UsageError(
+            f"failed to apply --numa-binding {mode}: {cause}",
+            hint="remove the cause, or the option",
+        )
     return [tuple(cpus) for cpus in json.loads(out.splitlines()[-1])]
 
 
 def cpus_of(by_gpu: Sequence[tuple[int, ...]], local_rank: int) -> tuple[int, ...]:
-    """Return the CPUs of a rank, or an empty tuple without binding. As in torchrun, local rank n uses GPU n.
+    """Return the CPUs of a rank, or an empty tuple without binding.
+
+    As in torchrun, local rank n uses GPU n.
 
     Raises:
         UsageError: If there is no such GPU.
@@ -54,7 +69,9 @@ def cpus_of(by_gpu: Sequence[tuple[int, ...]], local_rank: int) -> tuple[int, ..
 def _main(mode: str) -> None:
     import torch  # noqa: PLC0415 - The agent imports this module.
 
-    by_gpu = [sorted(torch_internals.numa_cpus(mode, gpu)) for gpu in range(torch.cuda.device_count())]
+    by_gpu = [
+        sorted(torch_internals.numa_cpus(mode, gpu)) for gpu in range(torch.cuda.device_count())
+    ]
     if not by_gpu:
         sys.exit("no CUDA device is visible")
     if [] in by_gpu:

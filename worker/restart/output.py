@@ -34,14 +34,19 @@ def route(options: RankOptions, local_rank: int, stream: int) -> Route:
     """Return where a rank's stdout (``stream=1``) or stderr (``stream=2``) should be written."""
 
     def selected(masks: Mapping[int, int]) -> bool:
-        return options.log_dir != os.devnull and bool(masks.get(local_rank, masks.get(-1, 0)) & stream)
+        return options.log_dir != os.devnull and bool(
+            masks.get(local_rank, masks.get(-1, 0)) & stream
+        )
 
     shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
-    tee, redirected = selected(options.tee), selected(options.redirects)
+    tee = selected(options.tee)
+    redirected = selected(options.redirects)
     return Route(file=tee or redirected, console=shown and (tee or not redirected))
 
 
-def line_prefix(options: RankOptions, rank: int, local_rank: int, environ: Mapping[str, str]) -> str:
+def line_prefix(
+    options: RankOptions, rank: int, local_rank: int, environ: Mapping[str, str]
+) -> str:
     """Return the prefix of the lines that ``--tee`` shows."""
     template = string.Template(environ.get(_PREFIX_TEMPLATE) or "[${role_name}${local_rank}]:")
     return template.safe_substitute(role_name=options.role, rank=rank, local_rank=local_rank)
@@ -101,7 +106,8 @@ class RankStream:
         console: File descriptor of the console, or ``None`` if the stream is not shown.
         file: The rank's log file, or ``None`` if the stream is not redirected.
         prefix: Prefix for the lines of a stream that is both shown and redirected.
-        filters: Such lines are also appended to ``filtered_<stream>.log`` if they contain one of these strings.
+        filters: Such lines are also appended to ``filtered_<stream>.log`` if they contain one of
+            these strings.
     """
 
     def __init__(
@@ -112,7 +118,9 @@ class RankStream:
         prefix: str,
         filters: tuple[str, ...],
     ) -> None:
-        self._write, self._console, self._file = write, console, file
+        self._write = write
+        self._console = console
+        self._file = file
         self._prefix = os.fsencode(prefix)
         self._filters = [os.fsencode(text) for text in filters]
         self._partial_line = b""
@@ -120,7 +128,10 @@ class RankStream:
             write(file, b"")
 
     def __call__(self, data: bytes) -> None:
-        """Forward a chunk of a rank's output to the console and log files. An empty chunk signals EOF."""
+        """Forward a chunk of a rank's output to the console and log files.
+
+        An empty chunk signals EOF.
+        """
         if self._file is None:
             if self._console is not None:
                 self._write(self._console, data)

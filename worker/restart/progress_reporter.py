@@ -1,7 +1,7 @@
 """The thread in a rank that reports its progress to the agent.
 
-The thread only observes: it reads torch's collective counters, the logged metrics and the main thread's stack. It does
-not import modules or call into the script.
+The thread only observes: it reads torch's collective counters, the logged metrics and the main
+thread's stack. It does not import modules or call into the script.
 """
 
 from __future__ import annotations
@@ -27,12 +27,16 @@ from .hang_detection import FlightRecorder
 from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
 _INTERVAL = 0.25  # Seconds between two observations.
-_QUIET_REPORT_SECONDS = 1.0  # Seconds between two reports while the rank is neither stalled nor blocked.
-_TIMEOUT_MARGIN = 2 * _INTERVAL  # gloo retires a collective when it times out, so only an earlier report can show it.
+# Seconds between two reports while the rank is neither stalled nor blocked.
+_QUIET_REPORT_SECONDS = 1.0
+# gloo retires a collective when it times out, so only an earlier report can show it.
+_TIMEOUT_MARGIN = 2 * _INTERVAL
 _SHORT_STALL_SECONDS = 1.0
 _STACK_DEPTH = 25
-_ACTIVE_REPORTS = 2  # Reports with new collectives and no new imports, after which the script has started up.
-_QUIET_SECONDS = 10.0  # Time without new imports after which a script that runs no collectives has started up.
+# Reports with new collectives and no new imports, after which the script has started up.
+_ACTIVE_REPORTS = 2
+# Time without new imports after which a script that runs no collectives has started up.
+_QUIET_SECONDS = 10.0
 
 
 def process_group_exists() -> bool:
@@ -53,7 +57,8 @@ class ProgressReporter:
         agent: The socket to the agent.
         recorder: The source of the rank's collectives.
         stall_after: Seconds without a collective after which the rank counts as stalled.
-        on_started_up: Called from the thread when the script seems to have finished its imports, until it returns True.
+        on_started_up: Called from the thread when the script seems to have finished its imports,
+            until it returns True.
     """
 
     def __init__(
@@ -87,13 +92,19 @@ class ProgressReporter:
         self._has_collectives = False
 
     def start(self) -> None:
-        """Start the progress reporting thread. It receives no signals and is not in ``threading.enumerate()``."""
+        """Start the progress reporting thread.
+
+        It receives no signals and is not in ``threading.enumerate()``.
+        """
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         _thread.start_new_thread(self._run, ())
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def stop(self) -> None:
-        """Stop reporting progress to the agent. After this returns, the reporting thread no longer calls torch."""
+        """Stop reporting progress to the agent.
+
+        After this returns, the reporting thread no longer calls torch.
+        """
         with self._reporting:
             self._stopped = True
 
@@ -102,8 +113,8 @@ class ProgressReporter:
         uniform = random.Random().uniform  # The global generator belongs to the script.
         sample_at = 0.0
         while True:
-            # The ranks of a node report at the same times, so the agent wakes up once. After a late report, the next
-            # one is at least half an interval away.
+            # The ranks of a node report at the same times, so the agent wakes up once. After a late
+            # report, the next one is at least half an interval away.
             now = monotonic()
             report_at = now + until_next_period(now, _INTERVAL)
             while self._has_collectives and sample_at < report_at:
@@ -117,7 +128,10 @@ class ProgressReporter:
                 return
 
     def _observe(self, function: Callable[[float], None], now: float) -> bool:
-        """Call a function with the time unless reporting has stopped. Returns whether the thread should continue."""
+        """Call a function with the time unless reporting has stopped.
+
+        Returns whether the thread should continue.
+        """
         with self._reporting:
             if self._stopped:
                 return False
@@ -144,13 +158,16 @@ class ProgressReporter:
         activity = initializing, initialized, self._recorder.progress(counters)
         active = activity != self._activity
         if active:
-            self._activity, self._active_at, self._pending = activity, now, None
+            self._activity = activity
+            self._active_at = now
+            self._pending = None
         call = torch_internals.distributed_call([frame for frame, _ in frames])
         if active or call != self._call:
             self._call = call
             self._called_at = now
         stall = self._stall(now, initializing=initializing, initialized=initialized)
-        before, self._stack = self._stack, _format(frames)
+        before = self._stack
+        self._stack = _format(frames)
         self._has_collectives = bool(counters)
         if counters:
             self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
@@ -180,7 +197,8 @@ class ProgressReporter:
             return Stall(seconds=seconds, collective="init_process_group", initializing=True)
         if initialized and (pending := self._pending_collectives()):
             return self._recorded_wait(seconds, pending)
-        # Without the counters, a series of calls is indistinguishable from one call that does not return.
+        # Without the counters, a series of calls is indistinguishable from one call that does not
+        # return.
         if self._call is not None and self._recorder.sees_all_collectives:
             return Stall(
                 seconds=now - self._called_at,
@@ -190,7 +208,9 @@ class ProgressReporter:
             )
         return Stall(seconds=seconds, starting=not self._is_connecting)
 
-    def _short_stall(self, now: float, counters: list[dict[str, Any]], *, initializing: bool) -> Stall | None:
+    def _short_stall(
+        self, now: float, counters: list[dict[str, Any]], *, initializing: bool
+    ) -> Stall | None:
         """Describe a stall without the slow lookup, because another rank may have a shorter timeout than this one."""
         seconds = now - self._active_at
         if seconds < _SHORT_STALL_SECONDS or not self._recorder.sees_all_collectives:
@@ -201,7 +221,9 @@ class ProgressReporter:
             return Stall(seconds=seconds, collective="a collective", open_ended=True)
         return Stall(seconds=seconds)
 
-    def _recorded_wait(self, seconds: float, pending: list[torch_internals.PendingCollective]) -> Stall:
+    def _recorded_wait(
+        self, seconds: float, pending: list[torch_internals.PendingCollective]
+    ) -> Stall:
         oldest = pending[0]
         # The entry of a point-to-point operation can be much older than the wait.
         waited = seconds if oldest.is_p2p else self._wall_time() - oldest.created_at
@@ -219,7 +241,9 @@ class ProgressReporter:
     def _is_in_collective(self, counters: list[dict[str, Any]]) -> bool:
         if self._call is not None and self._call.is_collective:
             return self._recorder.sees_all_collectives
-        return self._recorder.may_be_pending(counters) and any(not c.is_p2p for c in self._pending_collectives())
+        return self._recorder.may_be_pending(counters) and any(
+            not c.is_p2p for c in self._pending_collectives()
+        )
 
     def _pending_collectives(self) -> list[torch_internals.PendingCollective]:
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
@@ -230,10 +254,14 @@ class ProgressReporter:
         if self._on_started_up is None:
             return
         if len(sys.modules) != self._module_count:
-            self._module_count, self._imported_at, self._active_reports = len(sys.modules), now, 0
+            self._module_count = len(sys.modules)
+            self._imported_at = now
+            self._active_reports = 0
         elif active:
             self._active_reports += 1
-        seems_started = self._active_reports >= _ACTIVE_REPORTS or now - self._imported_at >= _QUIET_SECONDS
+        seems_started = (
+            self._active_reports >= _ACTIVE_REPORTS or now - self._imported_at >= _QUIET_SECONDS
+        )
         if seems_started and self._on_started_up():
             self._on_started_up = None
 

@@ -1,6 +1,7 @@
 """Estimates from samples of a rank's collective counters how much of its time the rank spends in collectives.
 
-The monitor compares these estimates to find stragglers. All durations come from the rank's own monotonic clock.
+The monitor compares these estimates to find stragglers. All durations come from the rank's own
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from collections.abc import Hashable, Sequence
 from reknit.events import Waits, WaitWindow
 from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
 
-SAMPLE_INTERVAL = 0.1  # Mean seconds between two samples. torch updates the counters of NCCL no more often.
-PAUSE_FACTOR = 1.5  # A gap between two collectives is a pause if it exceeds this multiple of the median gap.
+# Mean seconds between two samples. torch updates the counters of NCCL no more often.
+SAMPLE_INTERVAL = 0.1
+# A gap between two collectives is a pause if it exceeds this multiple of the median gap.
+PAUSE_FACTOR = 1.5
 MIN_PAUSE_SECONDS = 0.25  # The samples are too far apart to measure shorter gaps.
 _GAPS = 32  # The number of recent gaps from which the median is computed.
 
@@ -27,7 +30,8 @@ class WaitSampler:
     def __init__(self) -> None:
         self.waits: Waits | None = None
         self._windows: deque[WaitWindow] = deque(maxlen=WAIT_WINDOWS)
-        self._stacks: deque[Counter[str]] = deque([Counter()], maxlen=WAIT_WINDOWS)  # One counter for each window.
+        # One counter for each window.
+        self._stacks: deque[Counter[str]] = deque([Counter()], maxlen=WAIT_WINDOWS)
         self._gaps: deque[float] = deque(maxlen=_GAPS)
         self._sampled_at: float | None = None
         self._counters: object = None
@@ -54,7 +58,9 @@ class WaitSampler:
         if self._gap and (waiting or counters != self._counters):
             self._gaps.append(self._gap)
             self._gap = self._counted_gap = 0.0
-        self._sampled_at, self._counters, self._is_waiting = now, counters, waiting
+        self._sampled_at = now
+        self._counters = counters
+        self._is_waiting = waiting
         if self._seconds >= WAIT_WINDOW_SECONDS:
             self._close_window()
 
@@ -64,7 +70,8 @@ class WaitSampler:
             self._stacks[-1][stack] += 1
 
     def _waits_for(self, running: Sequence[Hashable], now: float) -> bool:
-        # If gloo completes two collectives out of order, one looks incomplete until the process group is used again.
+        # If gloo completes two collectives out of order, one looks incomplete until the process
+        # group is used again.
         return any(now - self._running_since.get(key, now) < WAIT_WINDOW_SECONDS for key in running)
 
     def _advance(self, seconds: float) -> None:
@@ -73,7 +80,11 @@ class WaitSampler:
             self._waiting += seconds
             return
         self._gap += seconds
-        if self._gaps and self._gap > MIN_PAUSE_SECONDS and self._gap > PAUSE_FACTOR * self._median_gap():
+        if (
+            self._gaps
+            and self._gap > MIN_PAUSE_SECONDS
+            and self._gap > PAUSE_FACTOR * self._median_gap()
+        ):
             self._paused += self._gap - self._counted_gap
             self._counted_gap = self._gap
 
@@ -81,10 +92,14 @@ class WaitSampler:
         return sorted(self._gaps)[len(self._gaps) // 2]
 
     def _close_window(self) -> None:
-        self._windows.append(WaitWindow(self._waiting / self._seconds, self._paused / self._seconds, self._active))
+        self._windows.append(
+            WaitWindow(self._waiting / self._seconds, self._paused / self._seconds, self._active)
+        )
         if len(self._windows) == WAIT_WINDOWS:
             stacks = sum(self._stacks, Counter[str]())
-            self.waits = Waits(tuple(self._windows), max(stacks, key=stacks.__getitem__, default=""))
+            self.waits = Waits(
+                tuple(self._windows), max(stacks, key=stacks.__getitem__, default="")
+            )
         self._stacks.append(Counter())
         self._seconds = self._waiting = self._paused = 0.0
         self._active = False

@@ -1,1 +1,4 @@
-"""``reknit.State``: the declared training state of both modes, and how it is saved. See docs/design/state.md."""
+"""``reknit.State``: the declared training state of both modes, and how it is saved.
+
+See docs/design/state.md.
+"""

@@ -1,4 +1,7 @@
-"""The public function ``reknit.accumulation_steps``. Importing this module does not import torch."""
+"""The public function ``reknit.accumulation_steps``.
+
+Importing this module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +16,41 @@ from .global_batch import GlobalBatch
 _declared: GlobalBatch | None = None
 
 
-def accumulation_steps(*, global_batch_size: int, micro_batch_size: int, model_parallel_size: int = 1) -> int:
+def accumulation_steps(
+    *, global_batch_size: int, micro_batch_size: int, model_parallel_size: int = 1
+) -> int:
     """Return how many micro-batches each rank must accumulate, so that the global batch is equal at any world size.
 
-    Under ``reknit run``, the job then uses only the world sizes that divide the global batch. If the current size does
-    not, the job restarts at a usable size or waits for one. All ranks must call this function with the same arguments.
-    It needs neither a ``State`` nor a process group, and also works under ``torchrun`` and ``python``.
+    Under ``reknit run``, the job then uses only the world sizes that divide the global batch. If
+    the current size does not, the job restarts at a usable size or waits for one. All ranks must
+    call this function with the same arguments. It needs neither a ``State`` nor a process group,
+    and also works under ``torchrun`` and ``python``.
 
     Args:
         global_batch_size: The number of samples in one optimizer step, across all ranks.
         micro_batch_size: The number of samples in one forward pass of a rank.
-        model_parallel_size: The number of ranks that process the same samples, which is the product of the tensor,
-            context and pipeline parallel sizes. It is 1 for DDP, FSDP and HSDP.
+        model_parallel_size: The number of ranks that process the same samples, which is the product
+            of the tensor, context and pipeline parallel sizes. It is 1 for DDP, FSDP and HSDP.
 
     Raises:
-        UsageError: If the micro-batch size does not divide the global batch size. Outside ``reknit run``, also if the
-            world size is not usable.
+        UsageError: If the micro-batch size does not divide the global batch size. Outside
+            ``reknit run``, also if the world size is not usable.
 
     Example::
 
-        accumulation = reknit.accumulation_steps(global_batch_size=48, micro_batch_size=4)  # 6 with two ranks.
+        accumulation = reknit.accumulation_steps(
+            global_batch_size=48, micro_batch_size=4
+        )  # 6 with two ranks.
     """
     global _declared  # noqa: PLW0603
     batch = GlobalBatch(global_batch_size, micro_batch_size, model_parallel_size)
     world_size = _world_size()
-    # A restart repeats the calls of earlier trainings, so a second batch must not replace the first restriction.
+    # A restart repeats the calls of earlier trainings, so a second batch must not replace the first
+    # restriction.
     source = f"batch-{batch.micro_batches}x{model_parallel_size}"
-    usable_sizes.report(source, UsableSizes(batch.world_sizes(), batch.reason), world_size=world_size)
+    usable_sizes.report(
+        source, UsableSizes(batch.world_sizes(), batch.reason), world_size=world_size
+    )
     _declared = batch
     steps = batch.accumulation_steps(world_size)
     assert steps is not None

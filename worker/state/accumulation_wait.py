@@ -7,19 +7,26 @@ import math
 from .schedule import Measurements
 
 MIN_STEPS = 32
-"""Steps for which a save waits if no long accumulation has ended yet. The optimizer may never step."""
+"""Steps for which a save waits if no long accumulation has ended yet.
+
+The optimizer may never step.
+"""
 TIMEOUT = 120.0
 """Seconds after which a save no longer waits, unless the job may be resized."""
 
 
 class AccumulationWait:
-    """The wait of a due snapshot, checkpoint or stop. It depends only on values that are equal on all ranks."""
+    """The wait of a due snapshot, checkpoint or stop.
+
+    It depends only on values that are equal on all ranks.
+    """
 
     def __init__(self) -> None:
         self._start: Measurements | None = None
         self._stop_deadline: float | None = None  # A value of `Measurements.since_snapshot`.
         self._expired_step: int | None = None
-        self._non_finite_step: int | None = None  # The step at which non-finite gradients first postponed a snapshot.
+        # The step at which non-finite gradients first postponed a snapshot.
+        self._non_finite_step: int | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -54,7 +61,8 @@ class AccumulationWait:
     def awaits_update(self, measured: Measurements, *, snapshot_step: int) -> bool:
         """Return whether a snapshot with non-finite gradients must wait until an optimizer applies or discards them.
 
-        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent all further saves.
+        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
+        all further saves.
         """
         if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
             self._non_finite_step = int(measured.step)
@@ -80,7 +88,8 @@ class AccumulationWait:
 
 
 def _step_limit(measured: Measurements) -> float:
-    return max(MIN_STEPS, 2 * measured.update_interval)  # A gradient scaler may skip an optimizer step.
+    # A gradient scaler may skip an optimizer step.
+    return max(MIN_STEPS, 2 * measured.update_interval)
 
 
 def _needs_boundary(measured: Measurements) -> bool:

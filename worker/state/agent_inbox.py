@@ -16,7 +16,9 @@ _POLL_MILLISECONDS = 100
 
 
 class AgentInbox:
-    """The requests and notifications that this rank has received. Other ranks may receive them at different steps.
+    """The requests and notifications that this rank has received.
+
+    Other ranks may receive them at different steps.
 
     Args:
         agent: The socket to the agent.
@@ -69,7 +71,10 @@ class AgentInbox:
             self.poll()
 
     def poll_terminating(self) -> bool:
-        """Return whether a stop signal must take effect immediately. A signal handler calls this method."""
+        """Return whether a stop signal must take effect immediately.
+
+        A signal handler calls this method.
+        """
         try:
             self.poll()
         except (EOFError, OSError):

@@ -32,27 +32,34 @@ T = TypeVar("T")
 class State:
     """The training state, which survives failures.
 
-    In restart mode, the state is saved to memory between steps, and :meth:`loop` continues from there after a
-    restart. With the same world size, the result is bitwise identical to a run without failures. Under ``python`` or
-    ``torchrun``, nothing is saved and the script computes the same result.
+    In restart mode, the state is saved to memory between steps, and :meth:`loop` continues from
+    there after a restart. With the same world size, the result is bitwise identical to a run
+    without failures. Under ``python`` or ``torchrun``, nothing is saved and the script computes the
+    same result.
 
-    Each item becomes an attribute. An item is an object with ``state_dict()`` and ``load_state_dict()``, a random
-    generator, an ``Accelerator``, or a plain value (a number, string, tensor, array, or a container of these). Items
-    may differ between ranks. The global random generators and the loop positions are saved automatically.
+    Each item becomes an attribute. An item is an object with ``state_dict()`` and
+    ``load_state_dict()``, a random generator, an ``Accelerator``, or a plain value (a number,
+    string, tensor, array, or a container of these). Items may differ between ranks. The global
+    random generators and the loop positions are saved automatically.
 
-    Each outermost loop, and each call of a Trainer, is a *training*. A script may run several trainings, with the same
-    ``State`` or with new ones. A restart skips the finished trainings, and restores the final state of each.
+    Each outermost loop, and each call of a Trainer, is a *training*. A script may run several
+    trainings, with the same ``State`` or with new ones. A restart skips the finished trainings, and
+    restores the final state of each.
 
-    In ring mode, pass the ``State`` to :func:`reknit.join`, without options. It is then sent to joining workers and
-    saved in checkpoints, and must be equal on all workers. Random generators are reseeded for each micro-batch instead
-    of being saved.
+    In ring mode, pass the ``State`` to :func:`reknit.join`, without options. It is then sent to
+    joining workers and saved in checkpoints, and must be equal on all workers. Random generators
+    are reseeded for each micro-batch instead of being saved.
 
     Args:
-        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the time.
-        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a different world size.
-        skip_restore_check: The names of items that must not be read back after a restore, for example because their
-            ``state_dict()`` has side effects or their ``load_state_dict()`` ignores some tensors on purpose.
-        max_trainings: The highest number of trainings in the script. Each of them keeps one checkpoint.
+        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the
+            time.
+        on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a
+            different world size.
+        skip_restore_check: The names of items that must not be read back after a restore, for
+            example because their ``state_dict()`` has side effects or their ``load_state_dict()``
+            ignores some tensors on purpose.
+        max_trainings: The highest number of trainings in the script. Each of them keeps one
+            checkpoint.
         **items: The state to save.
 
     Raises:
@@ -83,49 +90,64 @@ class State:
         if "ordered_reduction" in items:
             raise UsageError(
                 "State no longer has the option ordered_reduction",
-                hint="remove it; State keeps DDP's own all-reduce or your communication hook, and resumes exactly",
+                hint=(
+                    "remove it; State keeps DDP's own all-reduce or your communication hook, and "
+                    "resumes exactly"
+                ),
             )
         for name in items:
             _check_name(name)
         if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():
             raise UsageError(
-                f"skip_restore_check must be a list of the names of declared items, not {skip_restore_check!r}",
+                "skip_restore_check must be a list of the names of declared items, not "
+                f"{skip_restore_check!r}",
                 hint=f"the declared items are: {', '.join(items)}",
             )
         options = Options(snapshot_every, on_resize, set(skip_restore_check), max_trainings)
         runner = _Runner(Items(items), options)
         object.__setattr__(self, "_runner", runner)
 
-    def loop(self, iterable: Iterable[T], *, replay: bool = False, resizable: Resizable = False) -> Loop[T]:
-        """Iterate over ``iterable``, continuing at the saved position after a restart. Calls may be nested.
+    def loop(
+        self, iterable: Iterable[T], *, replay: bool = False, resizable: Resizable = False
+    ) -> Loop[T]:
+        """Iterate over ``iterable``, continuing at the saved position after a restart.
 
-        The state is restored when the loop starts, not when ``State`` is created. All ranks must run the same
-        iterations. To number the items, declare a counter: ``enumerate(state.loop(x))`` would count from zero again
-        after a restart.
+        Calls may be nested.
+
+        The state is restored when the loop starts, not when ``State`` is created. All ranks must
+        run the same iterations. To number the items, declare a counter:
+        ``enumerate(state.loop(x))`` would count from zero again after a restart.
 
         Args:
             iterable: The epochs, steps or batches.
-            replay: Whether a resume loads and discards the consumed batches of a ``DataLoader``, instead of skipping
-                their indices. This is slow, but reproduces a random generator that the dataset keeps in each worker.
-            resizable: How a stream continues at another world size. ``True`` declares that its ``state_dict()`` is
-                equal on all ranks and valid at any size. ``"approximate"`` accepts repeated or missed samples. By
-                default, the job keeps its size until the epoch ends. A range and a ``DataLoader`` with a
-                ``DistributedSampler`` need no declaration. All ranks must pass the same value.
+            replay: Whether a resume loads and discards the consumed batches of a ``DataLoader``,
+                instead of skipping their indices. This is slow, but reproduces a random generator
+                that the dataset keeps in each worker.
+            resizable: How a stream continues at another world size. ``True`` declares that its
+                ``state_dict()`` is equal on all ranks and valid at any size. ``"approximate"``
+                accepts repeated or missed samples. By default, the job keeps its size until the
+                epoch ends. A range and a ``DataLoader`` with a ``DistributedSampler`` need no
+                declaration. All ranks must pass the same value.
 
         Raises:
-            StateError: After the first step, if an item cannot be serialized. The message names it. After a
-                restart, if an item has not loaded its saved tensors.
-            UsageError: In ring mode, where :meth:`Ring.steps` is the training loop. With ``resizable=True``, if the
-                iterable has no ``state_dict()``, or if the result differs between the ranks.
+            StateError: After the first step, if an item cannot be serialized. The message names it.
+                After a restart, if an item has not loaded its saved tensors.
+            UsageError: In ring mode, where :meth:`Ring.steps` is the training loop. With
+                ``resizable=True``, if the iterable has no ``state_dict()``, or if the result
+                differs between the ranks.
         """
         if self._runner.in_ring_mode:
             raise UsageError(
                 "state.loop() is not available in ring mode",
-                hint="iterate over ring.steps(...) inside `with reknit.join(state) as ring:`; to use state.loop(), "
-                "remove reknit.join and --ring",
+                hint=(
+                    "iterate over ring.steps(...) inside `with reknit.join(state) as ring:`; to "
+                    "use state.loop(), remove reknit.join and --ring"
+                ),
             )
         check_declaration(iterable, resizable)
-        return Loop(iterable, functools.partial(self._runner.run, replay=replay, resizable=resizable))
+        return Loop(
+            iterable, functools.partial(self._runner.run, replay=replay, resizable=resizable)
+        )
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
@@ -142,8 +164,8 @@ class State:
         """Replace a declared item, or add a new one.
 
         Raises:
-            UsageError: If an object with ``state_dict()`` or a random generator is first assigned inside a loop, or
-                if it is assigned or replaced after :meth:`Ring.steps` was called.
+            UsageError: If an object with ``state_dict()`` or a random generator is first assigned
+                inside a loop, or if it is assigned or replaced after :meth:`Ring.steps` was called.
         """
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
@@ -156,7 +178,8 @@ class Loop(Generic[T]):
     """The result of :meth:`State.loop`. It has the length of its iterable, for progress bars."""
 
     def __init__(self, iterable: Iterable[T], run: Callable[[Iterable[T]], Iterator[T]]) -> None:
-        self._iterable, self._run = iterable, run
+        self._iterable = iterable
+        self._run = run
 
     def __iter__(self) -> Iterator[T]:
         """Start the loop, at the saved position if there is one."""
@@ -183,8 +206,9 @@ class _Runner:
         self.in_ring_mode = mode == "ring"
         if self._agent is None and mode == "restart":
             report(
-                "warning: State saves nothing in this process. It works in restart mode, in the Python process that "
-                "`reknit run` starts, and not in a child process or with --no-python."
+                "warning: State saves nothing in this process. It works in restart mode, in the "
+                "Python process that `reknit run` starts, and not in a child process or with "
+                "--no-python."
             )
         self.hooks = OrderedHooks("ring", compress=False)
         if self._agent is not None:
@@ -193,7 +217,8 @@ class _Runner:
 
     def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         if not self.open_loops:
-            self.items.reject_fsdp1()  # The script may have wrapped layers since it declared their model.
+            # The script may have wrapped layers since it declared their model.
+            self.items.reject_fsdp1()
         return self._counting(
             self._run_unchanged(iterable)
             if self._agent is None
@@ -223,7 +248,9 @@ class _Runner:
         finally:
             self.open_loops -= 1
 
-    def _run_saving(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
+    def _run_saving(
+        self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
+    ) -> Iterator[T]:
         loops = _process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay, resizable=resizable)
@@ -245,7 +272,10 @@ class _Runner:
 
 @functools.cache
 def _process_hooks() -> OrderedHooks:
-    """Return the hooks of this rank. A model accepts only one hook, but may be declared in several ``State``s."""
+    """Return the hooks of this rank.
+
+    A model accepts only one hook, but may be declared in several ``State``s.
+    """
     context = from_env(WORKER, WorkerContext)
     return OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
 
@@ -281,10 +311,13 @@ def items_for_ring(state: State) -> Items:
     runner = state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
     if options := runner.options.changed():
         raise UsageError(
-            f"these options of State have no meaning in ring mode: {', '.join(options)}", hint="remove them"
+            f"these options of State have no meaning in ring mode: {', '.join(options)}",
+            hint="remove them",
         )
     if runner.items.engines():
-        raise UsageError("ring mode cannot train a DeepSpeed engine", hint="use restart mode and state.loop()")
+        raise UsageError(
+            "ring mode cannot train a DeepSpeed engine", hint="use restart mode and state.loop()"
+        )
     runner.in_ring_mode = True
     return runner.items
 
@@ -306,8 +339,11 @@ class TrainerHandle:
         self.resizable = resizable
         if not isinstance(state, State | None):
             raise UsageError(
-                f"the second argument of {caller} must be a reknit.State, not a {type(state).__name__}",
-                hint=f"write {caller}(trainer), or {caller}(trainer, reknit.State(average=average))",
+                f"the second argument of {caller} must be a reknit.State, not a "
+                f"{type(state).__name__}",
+                hint=(
+                    f"write {caller}(trainer), or {caller}(trainer, reknit.State(average=average))"
+                ),
             )
         self._state = State() if state is None else state
         self._runner = self._state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
@@ -315,7 +351,10 @@ class TrainerHandle:
         if self._runner.in_ring_mode:
             raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
         self.saves = self._runner.saves
-        """Whether the ``State`` is saved. If not, the integration must leave the framework's objects unchanged."""
+        """Whether the ``State`` is saved.
+
+        If not, the integration must leave the framework's objects unchanged.
+        """
 
     @property
     def declared_items(self) -> Mapping[str, Any]:
@@ -323,7 +362,10 @@ class TrainerHandle:
         return self._runner.items.values
 
     def prepare(self) -> bool:
-        """Read the saved batch plan, and return whether :meth:`start` will find a state. This is collective."""
+        """Read the saved batch plan, and return whether :meth:`start` will find a state.
+
+        This is collective.
+        """
         return _process_loops(is_trainer=True).prepare_trainer()
 
     @property
@@ -332,10 +374,13 @@ class TrainerHandle:
         return _process_loops(is_trainer=True).batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
-        """Add the framework's objects to the ``State``, and look for a saved state. This is collective.
+        """Add the framework's objects to the ``State``, and look for a saved state.
+
+        This is collective.
 
         Raises:
-            UsageError: If the script has declared one of the names itself, or if another training is running.
+            UsageError: If the script has declared one of the names itself, or if another training
+                is running.
         """
         self.declare(**items)
         return self._runner.trainer_loops(self.resizable)
@@ -362,4 +407,6 @@ class TrainerHandle:
 
 def _check_name(name: str) -> None:
     if hasattr(State, name):
-        raise UsageError(f"{name!r} cannot be the name of an item, because State has an attribute of that name")
+        raise UsageError(
+            f"{name!r} cannot be the name of an item, because State has an attribute of that name"
+        )

@@ -1,4 +1,7 @@
-"""Measures the global batch, and compares it across a resize. This module is pure; see docs/design/resizing.md."""
+"""Measures the global batch, and compares it across a resize.
+
+This module is pure; see docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,8 @@ import dataclasses
 import math
 from typing import NamedTuple
 
-_REGULAR_SHARE = 0.9  # A gradient scaler occasionally skips an optimizer step, which joins two accumulations.
+# A gradient scaler occasionally skips an optimizer step, which joins two accumulations.
+_REGULAR_SHARE = 0.9
 _COMPARED_UPDATES = 4
 
 
@@ -51,7 +55,8 @@ class ShortUpdate:
 class _Comparison:
     before: Update
     declared_size: int | None
-    updates: list[Update | None] = dataclasses.field(default_factory=list)  # None is at the edge of an epoch.
+    # None is at the edge of an epoch.
+    updates: list[Update | None] = dataclasses.field(default_factory=list)
     has_resumed_saving: bool = False
 
     def longer_lengths(self) -> range:
@@ -62,7 +67,8 @@ class _Comparison:
         equivalent = before.iterations_like(first)
         if first.iterations == equivalent:
             return range(0)
-        # The script may keep its accumulation, or derive it with a division that rounds at either size.
+        # The script may keep its accumulation, or derive it with a division that rounds at either
+        # size.
         exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
         longest = max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
         return range(first.iterations + 1, longest + 1)
@@ -75,7 +81,8 @@ class _Comparison:
             equivalent = self.before.iterations_like(first)
             if first.iterations == equivalent:
                 return first
-            # Until the loop has continued, the first update may be the last one of an epoch of unknown length.
+            # Until the loop has continued, the first update may be the last one of an epoch of
+            # unknown length.
             if first.iterations < equivalent and len(self.updates) > 1:
                 return first._replace(iterations=int(equivalent))
         latest = self.updates[-1]
@@ -83,7 +90,11 @@ class _Comparison:
 
     def findings(self, steady: Update) -> list[ChangedBatch | ShortUpdate]:
         found: list[ChangedBatch | ShortUpdate] = []
-        if self.before.samples is not None and steady.samples is not None and self.before.samples != steady.samples:
+        if (
+            self.before.samples is not None
+            and steady.samples is not None
+            and self.before.samples != steady.samples
+        ):
             found.append(ChangedBatch(self.before.samples, steady.samples))
         if (first := self.updates[0]) is not None and first.iterations < steady.iterations:
             can_discard = steady.iterations in self.longer_lengths()
@@ -113,7 +124,10 @@ class BatchMeter:
     @property
     def usual_update(self) -> Update | None:
         """The size of nearly all optimizer steps, or ``None`` if it is unknown or varies."""
-        if self._latest is None or self._counts[self._latest] < _REGULAR_SHARE * self._counts.total():
+        if (
+            self._latest is None
+            or self._counts[self._latest] < _REGULAR_SHARE * self._counts.total()
+        ):
             return None
         return self._latest
 
@@ -131,7 +145,10 @@ class BatchMeter:
         return self._iterations < max(lengths, default=0)
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
-        """Continue with the saved :attr:`usual_update`. ``declared_size`` is the script's global batch size."""
+        """Continue with the saved :attr:`usual_update`.
+
+        ``declared_size`` is the script's global batch size.
+        """
         self._latest = saved
         if is_resized:
             self._comparison = _Comparison(saved, declared_size)
@@ -143,7 +160,8 @@ class BatchMeter:
             if self._iterations:
                 updates.append(None)
             elif updates:
-                updates[-1] = None  # That update has ended the previous loop, so it was allowed to be short.
+                # That update has ended the previous loop, so it was allowed to be short.
+                updates[-1] = None
         self._iterations = 0
         self._is_partial = is_accumulating
 
@@ -155,12 +173,17 @@ class BatchMeter:
         Args:
             samples: The number of samples in the iteration, across all ranks.
             has_stepped: Whether an optimizer has stepped in it.
-            is_irregular: Whether its accumulation may have another length, as at the end of an epoch.
+            is_irregular: Whether its accumulation may have another length, as at the end of an
+                epoch.
         """
         self._iterations += 1
         self._is_partial |= is_irregular
         if not has_stepped:
-            if self._comparison is not None and self._comparison.longer_lengths() and not self.is_unconfirmed:
+            if (
+                self._comparison is not None
+                and self._comparison.longer_lengths()
+                and not self.is_unconfirmed
+            ):
                 self._comparison.has_resumed_saving = True
             return []
         update = None if self._is_partial else Update(self._iterations, samples, self._world_size)

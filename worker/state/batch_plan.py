@@ -1,4 +1,7 @@
-"""Decides how a Trainer keeps its global batch at each world size. This module is pure; see docs/design/resizing.md."""
+"""Decides how a Trainer keeps its global batch at each world size.
+
+This module is pure; see docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -51,11 +54,15 @@ class Constraints:
 
 
 def usable_sizes(
-    plan: BatchPlan, script: BatchPlan, constraints: Constraints, declared: GlobalBatch | None = None
+    plan: BatchPlan,
+    script: BatchPlan,
+    constraints: Constraints,
+    declared: GlobalBatch | None = None,
 ) -> UsableSizes:
     """Return the world sizes at which each step has the samples of ``plan``, given the script's current settings.
 
-    If those settings give the batch that the script has ``declared``, the script adapts itself to all of its sizes.
+    If those settings give the batch that the script has ``declared``, the script adapts itself to
+    all of its sizes.
     """
     if constraints.fixed_size is not None:
         return UsableSizes((plan.world_size,), constraints.fixed_size)
@@ -74,10 +81,12 @@ def usable_sizes(
     reason = batch.reason
     samples = constraints.epoch_samples
     if samples is not None and samples % plan.global_batch_size:
-        derivable = tuple(size for size in derivable if samples % layout.at(size).samples_per_batch == 0)
+        derivable = tuple(
+            size for size in derivable if samples % layout.at(size).samples_per_batch == 0
+        )
         reason += (
-            f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that drop_last or a limit "
-            "has shortened"
+            f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that "
+            "drop_last or a limit has shortened"
         )
     if declared is None and plan.accumulation_steps == 1 and plan.micro_batch_size > 1:
         reason += f"; to use more ranks, set the batch size per device to {_declaration(plan)}"
@@ -96,17 +105,20 @@ def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
     """Return the accumulation that keeps the global batch of ``plan`` at the script's world size, which is usable.
 
     Raises:
-        UsageError: If the script's settings give that global batch neither at this size nor at that of the plan.
+        UsageError: If the script's settings give that global batch neither at this size nor at that
+            of the plan.
     """
     unresized = script.at(plan.world_size)
     if plan.global_batch_size not in (script.global_batch_size, unresized.global_batch_size):
         raise UsageError(
             f"the run began with a batch size of {plan.micro_batch_size} and an accumulation of "
             f"{plan.accumulation_steps} at world size {plan.world_size}, but the script now sets "
-            f"{script.micro_batch_size} and {script.accumulation_steps}, which would change its global batch of "
-            f"{plan.global_batch_size} samples; no state was lost",
-            hint="restore the previous values, from which reknit derives the accumulation; to train with another "
-            "global batch, start a new run with --init-from",
+            f"{script.micro_batch_size} and {script.accumulation_steps}, which would change its "
+            f"global batch of {plan.global_batch_size} samples; no state was lost",
+            hint=(
+                "restore the previous values, from which reknit derives the accumulation; to "
+                "train with another global batch, start a new run with --init-from"
+            ),
         )
     return plan.global_batch_size // script.samples_per_batch
 

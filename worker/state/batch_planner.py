@@ -15,14 +15,18 @@ from .snapshots.parts import Part
 
 
 class BatchPlanner:
-    """The batch plans of the trainings of one process. A Trainer calls the methods in their order, on all ranks.
+    """The batch plans of the trainings of one process.
+
+    A Trainer calls the methods in their order, on all ranks.
 
     Args:
         group: The ranks.
-        find_header: Returns the header of a saved state that has reached the training with the given number.
+        find_header: Returns the header of a saved state that has reached the training with the
+            given number.
 
     Attributes:
-        plans: The plan of each Trainer that has started, by the number of its training. Each snapshot includes them.
+        plans: The plan of each Trainer that has started, by the number of its training. Each
+            snapshot includes them.
         saved: The saved plan of the current training.
     """
 
@@ -30,7 +34,8 @@ class BatchPlanner:
         self._group = group
         self._find_header = find_header
         self._training = 1
-        self._script_world_size: int | None = None  # Known once the script has not adapted a Trainer to a resize.
+        # Known once the script has not adapted a Trainer to a resize.
+        self._script_world_size: int | None = None
         self.plans: dict[int, BatchPlan] = {}
         self.saved: BatchPlan | None = None
 
@@ -49,7 +54,10 @@ class BatchPlanner:
         return script.at(declared_world_size or self._script_world_size or script.world_size)
 
     def apply(self, plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> int:
-        """Report the usable sizes, and return the accumulation. At an unusable size, this ends the attempt."""
+        """Report the usable sizes, and return the accumulation.
+
+        At an unusable size, this ends the attempt.
+        """
         usable = batch_plan.usable_sizes(plan, script, constraints, declared_batch())
         usable_sizes.report(f"trainer-{self._training}", usable, world_size=script.world_size)
         steps = batch_plan.accumulation_steps(plan, script)
@@ -58,9 +66,12 @@ class BatchPlanner:
         if steps != script.accumulation_steps:
             self._script_world_size = plan.world_size
             self._group.report_once(
-                f"changed the Trainer's gradient accumulation from {script.accumulation_steps} to {steps}, to keep the "
-                f"global batch that it has with {format_count(plan.world_size, 'rank')}"
+                f"changed the Trainer's gradient accumulation from {script.accumulation_steps} to "
+                f"{steps}, to keep the global batch that it has with "
+                f"{format_count(plan.world_size, 'rank')}"
             )
         elif is_new and len(usable.sizes) > 1:
-            self._group.report_once(f"the Trainer's global batch has {format_count(plan.global_batch_size, 'sample')}")
+            self._group.report_once(
+                f"the Trainer's global batch has {format_count(plan.global_batch_size, 'sample')}"
+            )
         return steps

@@ -14,25 +14,29 @@ from .group import Group
 from .saved import SavedState
 
 _RESTARTED_INDEX = (
-    "the index of enumerate(state.loop(loader)) starts at zero after a restart, so use state.loop(enumerate(loader)) "
-    "to compare an index with len(loader)"
+    "the index of enumerate(state.loop(loader)) starts at zero after a restart, so use "
+    "state.loop(enumerate(loader)) to compare an index with len(loader)"
 )
 _SPANS_EPOCHS = (
-    "warning: an epoch ended inside a gradient accumulation, so the samples of the next optimizer step can depend on "
-    f"the world size; step the optimizer after the last batch of each epoch; {_RESTARTED_INDEX}"
+    "warning: an epoch ended inside a gradient accumulation, so the samples of the next "
+    "optimizer step can depend on the world size; step the optimizer after the last batch of "
+    f"each epoch; {_RESTARTED_INDEX}"
 )
 _MISSED_LAST_UPDATE = (
-    "warning: the script steps its optimizer in the last batch of other epochs, but did not in a resumed epoch, so the "
-    f"weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}"
+    "warning: the script steps its optimizer in the last batch of other epochs, but did not in a "
+    f"resumed epoch, so the weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}"
 )
 _COUNTER_HINT = (
-    "if the script counts micro-batches, reset the counter after each optimizer step, or convert it in on_resize (see "
-    "docs/how-to/resize.md)"
+    "if the script counts micro-batches, reset the counter after each optimizer step, or convert "
+    "it in on_resize (see docs/how-to/resize.md)"
 )
 
 
 class BatchWatcher:
-    """Reports the findings of a :class:`BatchMeter` for one training. No method communicates with other ranks."""
+    """Reports the findings of a :class:`BatchMeter` for one training.
+
+    No method communicates with other ranks.
+    """
 
     def __init__(self, items: Items, optimizer_steps: OptimizerSteps, group: Group) -> None:
         self._items = items
@@ -42,13 +46,18 @@ class BatchWatcher:
         self._saved_world_size = group.size
         self._step: int | None = None
         self._is_resumed_epoch = False
-        self._steps_at_epoch_end = False  # Whether an epoch has ended with a shortened accumulation.
-        self._has_missed_epoch_end = False  # Whether a resumed epoch has ended inside an accumulation.
+        # Whether an epoch has ended with a shortened accumulation.
+        self._steps_at_epoch_end = False
+        # Whether a resumed epoch has ended inside an accumulation.
+        self._has_missed_epoch_end = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
-        return {"update": None if update is None else list(update), "steps_at_epoch_end": self._steps_at_epoch_end}
+        return {
+            "update": None if update is None else list(update),
+            "steps_at_epoch_end": self._steps_at_epoch_end,
+        }
 
     def resume(self, saved: SavedState, measured: Mapping[str, Any]) -> None:
         """Continue from a saved state, which contains the result of :meth:`state_dict` as ``measured``."""
@@ -57,7 +66,9 @@ class BatchWatcher:
         if (update := measured.get("update")) is not None:
             batch = declared_batch()
             declared_size = None if batch is None else batch.global_batch_size
-            self.meter.resume(Update(*update), is_resized=saved.resized, declared_size=declared_size)
+            self.meter.resume(
+                Update(*update), is_resized=saved.resized, declared_size=declared_size
+            )
 
     def expected_iterations(self) -> int:
         """Return the declared or measured length of an accumulation, whichever is longer."""
@@ -75,8 +86,13 @@ class BatchWatcher:
             self._group.report_once(_SPANS_EPOCHS)
         self.meter.loop_starts(is_accumulating=is_accumulating)
 
-    def iteration_completed(self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool) -> None:
-        """See :meth:`BatchMeter.iteration_completed`. After a wrong update, this method ends the attempt."""
+    def iteration_completed(
+        self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool
+    ) -> None:
+        """See :meth:`BatchMeter.iteration_completed`.
+
+        After a wrong update, this method ends the attempt.
+        """
         if step == self._step:
             return  # The script continues after a stop, so steps are no longer counted.
         self._step = step
@@ -85,7 +101,9 @@ class BatchWatcher:
         if is_last and not is_skipped:
             self._check_epoch_end(step, has_stepped=has_stepped)
         is_irregular = is_last or is_skipped
-        for finding in self.meter.iteration_completed(samples, has_stepped=has_stepped, is_irregular=is_irregular):
+        for finding in self.meter.iteration_completed(
+            samples, has_stepped=has_stepped, is_irregular=is_irregular
+        ):
             self._report(finding)
 
     def _report(self, finding: ChangedBatch | ShortUpdate) -> None:
@@ -97,13 +115,13 @@ class BatchWatcher:
                 )
             case ShortUpdate(iterations, expected, can_discard=False):
                 self._group.report(
-                    f"warning: the first optimizer step after the resize had only {iterations} of {expected} "
-                    f"micro-batches, and remains in the weights; {_COUNTER_HINT}"
+                    f"warning: the first optimizer step after the resize had only {iterations} of "
+                    f"{expected} micro-batches, and remains in the weights; {_COUNTER_HINT}"
                 )
             case ShortUpdate(iterations, expected):
                 reason = (
-                    f"the first optimizer step at that size had only {iterations} of {expected} micro-batches, and was "
-                    f"discarded; {_COUNTER_HINT}"
+                    f"the first optimizer step at that size had only {iterations} of {expected} "
+                    f"micro-batches, and was discarded; {_COUNTER_HINT}"
                 )
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
 

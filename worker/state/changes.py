@@ -20,7 +20,8 @@ _LISTED_FILES = 5
 
 
 class _Record(msgspec.Struct, frozen=True):
-    sources: dict[bytes, str]  # The digest of each file, by its path, which need not be valid UTF-8.
+    # The digest of each file, by its path, which need not be valid UTF-8.
+    sources: dict[bytes, str]
     optimizers: dict[str, Hyperparameters]
 
 
@@ -29,30 +30,48 @@ def _decode(record: bytes) -> _Record:
 
 
 class ScriptChanges:
-    """Compares the source files and the declared hyperparameters with those of a saved state. Only rank 0 does so."""
+    """Compares the source files and the declared hyperparameters with those of a saved state.
 
-    def __init__(self, rank: int, report: Callable[[str], None], note_change: Callable[[Condition], None]) -> None:
+    Only rank 0 does so.
+    """
+
+    def __init__(
+        self, rank: int, report: Callable[[str], None], note_change: Callable[[Condition], None]
+    ) -> None:
         self._is_enabled = rank == 0
         self._report = report
         self._note_change = note_change
         texts = script_snapshot.read_loaded_sources() if self._is_enabled else {}
-        self._sources = {os.fsencode(path): digest for path, digest in script_snapshot.digests(texts).items()}
+        self._sources = {
+            os.fsencode(path): digest for path, digest in script_snapshot.digests(texts).items()
+        }
         # For each restored optimizer, the saved values and the ones that the script has declared.
         self._pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
 
     def record(self, items: Items) -> bytes | None:
         """Return the value to save for a later comparison."""
-        return msgpack_codec.encode(_Record(self._sources, items.hyperparameters)) if self._is_enabled else None
+        return (
+            msgpack_codec.encode(_Record(self._sources, items.hyperparameters))
+            if self._is_enabled
+            else None
+        )
 
     def compare_sources(self, record: bytes | None) -> None:
-        """Report the edited files. This precedes the restore, because an edit may be the reason that it fails."""
+        """Report the edited files.
+
+        This precedes the restore, because an edit may be the reason that it fails.
+        """
         if record is None:
             return
         saved = _decode(record).sources
-        if edited := [os.fsdecode(path) for path, digest in self._sources.items() if saved.get(path, digest) != digest]:
+        if edited := [
+            os.fsdecode(path)
+            for path, digest in self._sources.items()
+            if saved.get(path, digest) != digest
+        ]:
             self._report(
-                f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since the state was saved; "
-                "training continues with the new code"
+                f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since "
+                "the state was saved; training continues with the new code"
             )
             self._note_change(Condition.CODE)
 
@@ -70,7 +89,8 @@ class ScriptChanges:
         while self._pending:
             name, (saved, declared) = self._pending.popitem()
             if items.hyperparameters.get(name) is not saved:
-                continue  # The restored training had ended, and the script has declared the next optimizer.
+                # The restored training had ended, and the script has declared the next optimizer.
+                continue
             for change in hyperparameters.compare(saved, declared):
                 current = change.value_in(items.values.get(name))
                 self._report(change.describe(name, current))

@@ -68,11 +68,14 @@ from .verification.resume_check import ResumeCheck
 from .verification.verdict import Condition
 
 Locate = Callable[[], tuple[bytes, Any]]
-"""A callback that returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
+"""A callback that returns the serialized position of all active ``state.loop()`` calls, and their
+saved values.
+"""
 
 _COLLECTIVE_AFTER_BREAK = (
-    "a state_dict() runs a collective, which is unsafe after `break` or an exception; declare the module or optimizer "
-    "itself, or end the loop through its iterable, for example with itertools.takewhile"
+    "a state_dict() runs a collective, which is unsafe after `break` or an exception; declare "
+    "the module or optimizer itself, or end the loop through its iterable, for example with "
+    "itertools.takewhile"
 )
 
 _log = log.get("state")
@@ -89,8 +92,9 @@ def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
 class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State`` across ranks, and resumes from them.
 
-    It is used only under ``reknit run``. Its public methods are collective, except for :meth:`set_looping`,
-    :meth:`report_difference`, :meth:`note_change`, :meth:`note_caveat` and :meth:`note_data_order_checked`.
+    It is used only under ``reknit run``. Its public methods are collective, except for
+    :meth:`set_looping`, :meth:`report_difference`, :meth:`note_change`, :meth:`note_caveat` and
+    :meth:`note_data_order_checked`.
 
     Args:
         agent: The socket to the agent.
@@ -100,7 +104,8 @@ class Coordinator:
 
     def __init__(self, agent: socket.socket, hooks: OrderedHooks, *, is_trainer: bool) -> None:
         items = Items({})  # Each training supplies its own.
-        self._items, self._agent = items, agent
+        self._items = items
+        self._agent = agent
         self._context = from_env(WORKER, WorkerContext)
         self.group = Group()
         self.trainings = Trainings(self.group, self._context)
@@ -108,19 +113,28 @@ class Coordinator:
         self._step_counter = StepCounter()
         attached = agent_channel.attach(agent, self._step_counter.descriptor)
         reporter = agent if self.group.rank == 0 else None
-        self.milestones = Milestones(reporter, attached, self._context.run, self._step_counter.descriptor)
-        attached = HistoryRequests(self.group, agent, attached, self._context, is_trainer=is_trainer).apply()
+        self.milestones = Milestones(
+            reporter, attached, self._context.run, self._step_counter.descriptor
+        )
+        attached = HistoryRequests(
+            self.group, agent, attached, self._context, is_trainer=is_trainer
+        ).apply()
         self.milestones.reached = attached.reached_step
         self._intervals = schedule.Intervals(
             checkpoints=CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
         )
         self._snapshot_count = 0
         self._holders: dict[int, Holders] = {}  # Those of the latest snapshot.
-        self._reports_stale_gradients = self.group.rank == 0 and attached.reached_step == 0  # Once for each run.
+        # Once for each run.
+        self._reports_stale_gradients = self.group.rank == 0 and attached.reached_step == 0
         self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(
-            self.group, agent, self._context, attached.event_log, announced=attached.latest_checkpoint
+            self.group,
+            agent,
+            self._context,
+            attached.event_log,
+            announced=attached.latest_checkpoint,
         )
         self._losses = LossWatcher(
             agent,
@@ -139,7 +153,8 @@ class Coordinator:
         )
         self.batch_planner = BatchPlanner(self.group, self._search.find_header)
         agent_channel.exit_handlers.append(self._before_exit)
-        self._lacks_final_save = False  # Whether a step has been completed since the end of a loop or a stop.
+        # Whether a step has been completed since the end of a loop or a stop.
+        self._lacks_final_save = False
         self._step = self._snapshot_step = self._checkpoint_step = self._next_coordination = 0
         self._snapshot_at = self._checkpoint_at = time.monotonic()
         self._timer = schedule.StepTimer(self._step, time.monotonic())
@@ -152,7 +167,8 @@ class Coordinator:
         self._accumulation_wait = AccumulationWait()
         self._is_accumulating = False  # On any rank, at the latest coordination point.
         self._idle_since: float | None = None
-        self._idle_seconds = 0.0  # For how long the accelerator is idle between a recorded step and the next step.
+        # For how long the accelerator is idle between a recorded step and the next step.
+        self._idle_seconds = 0.0
         self.keep_best = KeepBest(self._context.keep_best, self.group)
         self._check = ResumeCheck(items, self.group, agent, attached, self._context)
         self._record: CheckpointRecord | None = None  # That of the latest checkpoint.
@@ -173,20 +189,25 @@ class Coordinator:
         self._attached = attached
         self._servers: RankServers | None = None
 
-    def _connect_servers(self, hooks: OrderedHooks, attached: agent_channel.Attached) -> RankServers | None:
+    def _connect_servers(
+        self, hooks: OrderedHooks, attached: agent_channel.Attached
+    ) -> RankServers | None:
         """Let the communication hooks use the run's reduction servers, and return None if none of them can."""
         if self._context.gradient_dtype == "bf16" and not hooks.states:
             self.group.report(
-                "warning: --gradient-dtype bf16 has no effect, because State has no DistributedDataParallel model"
+                "warning: --gradient-dtype bf16 has no effect, because State has no "
+                "DistributedDataParallel model"
             )
         if not (eligible := hooks.eligible_for_servers()):
             if self._context.reduction == "servers":
                 self.group.report(
-                    "warning: --reduction servers has no effect, because State has no DistributedDataParallel model "
-                    "that spans all ranks"
+                    "warning: --reduction servers has no effect, because State has no "
+                    "DistributedDataParallel model that spans all ranks"
                 )
             return None
-        servers = RankServers(self._context, self.group, self._agent, sum(hook.gradient_bytes for hook in eligible))
+        servers = RankServers(
+            self._context, self.group, self._agent, sum(hook.gradient_bytes for hook in eligible)
+        )
         for event in attached.servers:
             servers.pool.on_event(event)
         hooks.use(servers)
@@ -208,8 +229,11 @@ class Coordinator:
         self._has_started = True
         self.trainings.labels.start(label_candidates(items))
         self.guard.start_training(items)
-        self._intervals = dataclasses.replace(self._intervals, snapshot_steps=options.snapshot_every or 0)
-        # The costs of another state do not apply, and an unknown cost causes a snapshot after the first step.
+        self._intervals = dataclasses.replace(
+            self._intervals, snapshot_steps=options.snapshot_every or 0
+        )
+        # The costs of another state do not apply, and an unknown cost causes a snapshot after the
+        # first step.
         self._snapshot_durations.clear()
         self._accumulation_wait = AccumulationWait()
         self._memory.replication_seconds = 0.0
@@ -220,8 +244,12 @@ class Coordinator:
         return saved
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
-        """Copy the state of a training that ends without a checkpoint. This is collective only if ``on_all_ranks``."""
-        # After an exception on one rank, a collective would hang, or would be paired with one of a training step.
+        """Copy the state of a training that ends without a checkpoint.
+
+        This is collective only if ``on_all_ranks``.
+        """
+        # After an exception on one rank, a collective would hang, or would be paired with one of a
+        # training step.
         may_communicate = on_all_ranks or self.group.size == 1
 
         def copy() -> RankState:
@@ -229,13 +257,22 @@ class Coordinator:
             self.guard.read({})
             if not on_all_ranks:
                 self.guard.judge_alone(self._step + 1)  # The loop may have been left within a step.
-            with nullcontext() if may_communicate else torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
+            with (
+                nullcontext()
+                if may_communicate
+                else torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK)
+            ):
                 live = self._capture(locate)
             state = copy_to_host(live)
             check_process_groups(self._queue.device)
             return state
 
-        if not (self._stopped or self._inbox.is_terminating or self.trainings.is_skipped or sys.is_finalizing()):
+        if not (
+            self._stopped
+            or self._inbox.is_terminating
+            or self.trainings.is_skipped
+            or sys.is_finalizing()
+        ):
             self.trainings.hold(copy)
             if on_all_ranks:
                 self.guard.judge(self._step + 1)
@@ -256,17 +293,22 @@ class Coordinator:
         if (held := self.trainings.take_held()) is not None:
             self.guard.judge(self._step + 1)
             self._save_result(lambda: held, self._measure_at_end(), evaluation={}, planned=True)
-        has_memory = self.group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes))
+        has_memory = self.group.is_true_on_all(
+            fits_in_memory(self._checkpoints.unsaved_final_bytes)
+        )
         if not has_memory and not self._finish_saving():
             raise CheckpointError(
-                f"failed to save the final state of training {self.trainings.number}, which cannot remain in memory",
+                f"failed to save the final state of training {self.trainings.number}, which "
+                "cannot remain in memory",
                 hint=f"check that {self._context.checkpoint_dir} is available and has free space",
             )
 
     def _find_saved(self) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning."""
         found = self._search.find(
-            self._items, fixed_interval=bool(self._intervals.snapshot_steps), is_rollback=self.guard.replay is not None
+            self._items,
+            fixed_interval=bool(self._intervals.snapshot_steps),
+            is_rollback=self.guard.replay is not None,
         )
         if found is None:
             self._start_from_beginning()
@@ -281,23 +323,33 @@ class Coordinator:
                 self._resume_from_snapshot(saved, copies)
             case FromCheckpoint(saved, directory):
                 self._resume(saved)
-                self._check.start(saved, {} if saved.resized else read_trace(self._context, directory, self.group))
+                self._check.start(
+                    saved, {} if saved.resized else read_trace(self._context, directory, self.group)
+                )
                 self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
         return found.saved
 
     def _start_from_beginning(self) -> None:
         self._check.start(None, {})
         if self._memory.copies:
-            self.group.report("warning: no complete snapshot or checkpoint exists, so training starts again")
+            self.group.report(
+                "warning: no complete snapshot or checkpoint exists, so training starts again"
+            )
         if self.trainings.number == 1 and (path := self._context.init_from):
-            self.group.report(initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all))
-        self.group.report("State is saved to memory, so a failure costs only the steps since the latest snapshot")
+            self.group.report(
+                initialize(self._items, path, self._context.init_digest, self.group.is_true_on_all)
+            )
+        self.group.report(
+            "State is saved to memory, so a failure costs only the steps since the latest snapshot"
+        )
         self._start_at(self._step)
         self.restored()
 
     def prepare_trainer(self) -> bool:
         """Read the batch plan of the next training, and return whether that training has a snapshot or a checkpoint."""
-        has_saved_state = self.trainings.is_skipped if self._has_started else self._search.has_candidates()
+        has_saved_state = (
+            self.trainings.is_skipped if self._has_started else self._search.has_candidates()
+        )
         number = self.trainings.number + 1 if self._has_started else 1
         if self._has_started and has_saved_state:
             self.group.renew()
@@ -305,15 +357,21 @@ class Coordinator:
         return has_saved_state
 
     def restored(self) -> None:
-        """Record that the loops have returned to their saved position. Only the first call has an effect."""
+        """Record that the loops have returned to their saved position.
+
+        Only the first call has an effect.
+        """
         if not self.trainings.is_skipped:
             self.milestones.restored(self._step)
 
     def report_difference(self, reason: str) -> None:
-        """Report that the resume differs on this rank. The next coordination point publishes the verdict.
+        """Report that the resume differs on this rank.
+
+        The next coordination point publishes the verdict.
 
         Args:
-            reason: A clause without a final period that describes the difference and its likely cause.
+            reason: A clause without a final period that describes the difference and its likely
+                cause.
         """
         self._check.report_difference(reason)
 
@@ -335,7 +393,8 @@ class Coordinator:
         if looping:
             self.sigterm.start()
         else:
-            # After `break` or an exception, Python closes the loop's generator, which cannot raise into the script.
+            # After `break` or an exception, Python closes the loop's generator, which cannot raise
+            # into the script.
             with suppress(RuntimeError):
                 self._queue.poll()
         self._announce(looping=looping, sigterm_pending=not looping and self.sigterm.stop())
@@ -369,22 +428,30 @@ class Coordinator:
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield, which is the batch if that loop is the innermost one."""
-        if self._idle_since is not None and self._step != self._snapshot_step:  # A snapshot has its own budget.
+        # A snapshot has its own budget.
+        if self._idle_since is not None and self._step != self._snapshot_step:
             self._idle_seconds = time.monotonic() - self._idle_since
         self._idle_since = None
         self.optimizer_steps.observe(self._items, self._step)
-        self._step_counter.store_first_accumulation(self.optimizer_steps.is_first_accumulation(self._items, self._step))
+        self._step_counter.store_first_accumulation(
+            self.optimizer_steps.is_first_accumulation(self._items, self._step)
+        )
         if not self._stopped and self._is_recorded(self._step + 1):
-            self._queue.wait()  # Earlier steps must not count as the cost of reading a batch from the device.
+            # Earlier steps must not count as the cost of reading a batch from the device.
+            self._queue.wait()
             self._check.record_batch(item)
 
-    def step_completed(self, locate: Locate, *, first: bool, resumable: bool, is_later_epoch: bool) -> None:
+    def step_completed(
+        self, locate: Locate, *, first: bool, resumable: bool, is_later_epoch: bool
+    ) -> None:
         """Record a training step that the host has launched, and take a snapshot or checkpoint if one is due.
 
         Args:
             locate: Returns the current position of the loops.
-            first: Whether the step is the first of its loop. Its duration may differ from that of earlier steps.
-            resumable: Whether the script can resume from this position. If not, a snapshot is postponed.
+            first: Whether the step is the first of its loop. Its duration may differ from that of
+                earlier steps.
+            resumable: Whether the script can resume from this position. If not, a snapshot is
+                postponed.
             is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
         """
         if self._stopped:
@@ -408,9 +475,12 @@ class Coordinator:
         if self._step == self._check.last_step:
             self._conclude_check()
         evaluated = resumable and self.keep_best.is_pending
-        # The result of a collective that has failed on another rank can reach this rank through a second process group.
+        # The result of a collective that has failed on another rank can reach this rank through a
+        # second process group.
         extends_record = self._record is not None and not self._record.is_complete
-        confirms_digests = (self._has_accelerator or extends_record) and self._is_digest_due(self._step)
+        confirms_digests = (self._has_accelerator or extends_record) and self._is_digest_due(
+            self._step
+        )
         is_scheduled = self._step >= self._next_coordination or self._check.is_test_due(self._step)
         if first or evaluated or confirms_digests or is_scheduled:
             with self.keep_best.explaining_delay() if evaluated else nullcontext():
@@ -436,22 +506,30 @@ class Coordinator:
 
         Args:
             locate: Returns the current position of the loops.
-            resumable: Whether the code after the loop needs only saved state. If not, a restart prefers the previous
-                snapshot, so that the last iteration assigns its variables again.
+            resumable: Whether the code after the loop needs only saved state. If not, a restart
+                prefers the previous snapshot, so that the last iteration assigns its variables
+                again.
         """
         if self._stopped or self.trainings.is_skipped:
             return
         measured = self._measure_at_end()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
-        self._save_result(lambda: self._capture_checked(locate), measured, evaluation=evaluation, planned=resumable)
+        self._save_result(
+            lambda: self._capture_checked(locate),
+            measured,
+            evaluation=evaluation,
+            planned=resumable,
+        )
         self.guard.conclude_replay(self._step)
 
     def _measure_at_end(self) -> schedule.Measurements:
         self._queue.wait_for_current_stream()
         self._checkpoints.continue_training()
         measured = self._measure(postpone=True)
-        is_comparing = self._check.last_step is not None and not self._check.awaits_next_loop(self._step)
+        is_comparing = self._check.last_step is not None and not self._check.awaits_next_loop(
+            self._step
+        )
         if is_comparing or measured.mismatch:
             self._conclude_check()
         return measured
@@ -466,7 +544,9 @@ class Coordinator:
     ) -> None:
         self._start_final_save(measured)
         with self._step_counter.saving():
-            self._snapshot(read, checkpoint=True, evaluation=evaluation, planned=planned, is_result=True)
+            self._snapshot(
+                read, checkpoint=True, evaluation=evaluation, planned=planned, is_result=True
+            )
             self.trainings.final_checkpoint = self._checkpoints.newest_directory
             self._memory.wait_for_replication()
             self._end_final_save(is_saved=self._checkpoints.finish_result())
@@ -485,13 +565,15 @@ class Coordinator:
             self.guard.conclude_replay()
         if exit_code == 0 and self._lacks_final_save:
             self.group.report(
-                "the training loop was left early, so reknit's latest checkpoint may be older than the final weights"
+                "the training loop was left early, so reknit's latest checkpoint may be older "
+                "than the final weights"
             )
         if exit_code == 0 and self.trainings.is_skipped:
             error = (
-                f"the script ended after training {self.trainings.number}, but the saved run had started another one; "
-                "after a restart, a script must start the same trainings, including the finished ones; if it has "
-                "omitted one, the files that it wrote since the restart may contain the weights of another training"
+                f"the script ended after training {self.trainings.number}, but the saved run had "
+                "started another one; after a restart, a script must start the same trainings, "
+                "including the finished ones; if it has omitted one, the files that it wrote "
+                "since the restart may contain the weights of another training"
             )
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResultChanged(error))
@@ -507,11 +589,15 @@ class Coordinator:
         # Frequent failures must not postpone the periodic checkpoints forever.
         self._checkpoint_step, age = self._checkpoints.latest_step_and_age()
         self._checkpoint_at -= age
-        reached = max(copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot)
+        reached = max(
+            copy.last_step for copy in self._memory.copies if copy.part.snapshot >= part.snapshot
+        )
         self.milestones.reached = max(self.milestones.reached, reached)
         repeated = format_count(self.milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
-        self._check.start(saved, {} if saved.resized else self._memory.read_digests(copies[self.group.rank]))
+        self._check.start(
+            saved, {} if saved.resized else self._memory.read_digests(copies[self.group.rank])
+        )
 
     def _resume(self, saved: SavedState) -> None:
         self._losses.restore(saved.losses)
@@ -544,7 +630,8 @@ class Coordinator:
         return self._is_digest_due(step) or self._check.needs(step)
 
     def _is_digest_due(self, step: int) -> bool:
-        # The first step after a snapshot is always due, because every resume that repeats a step repeats this one.
+        # The first step after a snapshot is always due, because every resume that repeats a step
+        # repeats this one.
         return (step - self._snapshot_step - 1) % self._digest_interval == 0
 
     def _keep_confirmed(self, digests: StepDigests) -> None:
@@ -577,10 +664,13 @@ class Coordinator:
             with suppress(OSError):
                 agent_channel.send(self._agent, message)
 
-    def _measure(self, *, postpone: bool, has_unreduced_gradients: bool = False) -> schedule.Measurements:
+    def _measure(
+        self, *, postpone: bool, has_unreduced_gradients: bool = False
+    ) -> schedule.Measurements:
         """All-reduce the timings and flags that determine when to save, and return their maximum over all ranks."""
         self._queue.use(self._items.accelerator())
-        # A stop would have to wait for all queued steps. One of them remains, so that the device stays busy.
+        # A stop would have to wait for all queued steps. One of them remains, so that the device
+        # stays busy.
         self._queue.wait(remaining=1)
         self._inbox.poll()
         for change in self._inbox.take_server_changes():
@@ -588,9 +678,13 @@ class Coordinator:
                 self._servers.pool.on_event(change.event)
         self._announce(looping=True)  # The script may have replaced the SIGTERM handler.
         now = time.monotonic()
-        accumulating = has_unreduced_gradients or self.optimizer_steps.is_accumulating(self._items, self._step)
+        accumulating = has_unreduced_gradients or self.optimizer_steps.is_accumulating(
+            self._items, self._step
+        )
         expected_interval = self.batches.expected_iterations() if accumulating else 1
-        is_elastic = self._context.min_nodes < self._context.max_nodes or declared_batch() is not None
+        is_elastic = (
+            self._context.min_nodes < self._context.max_nodes or declared_batch() is not None
+        )
         ours = schedule.Measurements(
             step=self._step,
             negated_step=-self._step,
@@ -628,17 +722,23 @@ class Coordinator:
         self._losses.select(measured.loss_priority)
         if measured.step != -measured.negated_step:
             raise UsageError(
-                f"the ranks have completed between {-measured.negated_step:.0f} and {measured.step:.0f} iterations "
-                "of state.loop(), but all ranks must run the same iterations",
-                hint="give each rank the same number of batches, and do not wrap loops that only some ranks run",
+                f"the ranks have completed between {-measured.negated_step:.0f} and "
+                f"{measured.step:.0f} iterations of state.loop(), but all ranks must run the same "
+                "iterations",
+                hint=(
+                    "give each rank the same number of batches, and do not wrap loops that only "
+                    "some ranks run"
+                ),
             )
         return measured
 
     def _measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
         self._checkpoints.continue_training()
-        postpone = self.bucket_orders.postpones_snapshot()  # This is collective, so it must not be skipped.
+        # This is collective, so it must not be skipped.
+        postpone = self.bucket_orders.postpones_snapshot()
         return self._measure(
-            postpone=postpone or not resumable, has_unreduced_gradients=self._items.has_unreduced_gradients()
+            postpone=postpone or not resumable,
+            has_unreduced_gradients=self._items.has_unreduced_gradients(),
         )
 
     def _stop_timeout(self, now: float) -> float:
@@ -648,13 +748,18 @@ class Coordinator:
 
     def _plan(self, measured: schedule.Measurements) -> schedule.Plan:
         return schedule.plan(
-            self._intervals, measured, snapshot_step=self._snapshot_step, checkpoint_step=self._checkpoint_step
+            self._intervals,
+            measured,
+            snapshot_step=self._snapshot_step,
+            checkpoint_step=self._checkpoint_step,
         )
 
     def _postpone_in_accumulation(self, measured: schedule.Measurements) -> schedule.Measurements:
         unrestricted = self._plan(dataclasses.replace(measured, postpone=False))
         is_due = unrestricted.snapshot or self._check.is_test_due(self._step)
-        return dataclasses.replace(measured, postpone=self._accumulation_wait.postpones(measured, is_due=is_due))
+        return dataclasses.replace(
+            measured, postpone=self._accumulation_wait.postpones(measured, is_due=is_due)
+        )
 
     def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.Plan:
         if measured.non_finite_loss:
@@ -663,7 +768,9 @@ class Coordinator:
             measured = dataclasses.replace(measured, incomplete_update=True)
         plan = self._plan(measured)
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
-            is_suspect = self._accumulation_wait.awaits_update(measured, snapshot_step=self._snapshot_step)
+            is_suspect = self._accumulation_wait.awaits_update(
+                measured, snapshot_step=self._snapshot_step
+            )
             return self._plan(dataclasses.replace(measured, suspect_gradients=is_suspect))
         return plan
 
@@ -679,16 +786,20 @@ class Coordinator:
         plan = self._plan_with_checks(measured)
         self._digest_interval = plan.digest_interval
         self._has_accelerator = bool(measured.has_accelerator)
-        starts_test = self._check.is_test_due(self._step) and not (measured.postpone or measured.incomplete_update)
+        starts_test = self._check.is_test_due(self._step) and not (
+            measured.postpone or measured.incomplete_update
+        )
         if plan.snapshot or starts_test:
-            # This wait is training time. If it hangs, the agent must remain free to save the previous snapshot.
+            # This wait is training time. If it hangs, the agent must remain free to save the
+            # previous snapshot.
             self._queue.wait_for_current_stream()
         if plan.stop and self._check.awaits_verdict:
             self._conclude_check()
         if plan.stop and not plan.snapshot:
             self.group.report(
-                f"warning: step {self._step} is not saved before stopping, because its accumulated gradients are not "
-                "finite or not complete; a resume continues from the previous saved state"
+                f"warning: step {self._step} is not saved before stopping, because its "
+                "accumulated gradients are not finite or not complete; a resume continues from "
+                "the previous saved state"
             )
         if plan.stop:
             self._start_final_save(measured)
@@ -703,14 +814,19 @@ class Coordinator:
                 )
         if starts_test and not self._intervals.in_memory:
             raise UsageError(
-                "--test-resume needs snapshots in memory", hint="raise --snapshot-memory, or omit the test"
+                "--test-resume needs snapshots in memory",
+                hint="raise --snapshot-memory, or omit the test",
             )
-        # A snapshot within the tested steps ends the test. If the script continues after the signal, it starts again.
+        # A snapshot within the tested steps ends the test. If the script continues after the
+        # signal, it starts again.
         if starts_test or (plan.snapshot and self._check.is_testing):
             self._check.start_test(self._step)
         if plan.stop:
-            self._record = None  # A script that handles the signal may run further steps differently.
-            is_saved = self._finish_saving(f"saved step {self._step} before stopping" if plan.checkpoint else "")
+            # A script that handles the signal may run further steps differently.
+            self._record = None
+            is_saved = self._finish_saving(
+                f"saved step {self._step} before stopping" if plan.checkpoint else ""
+            )
             self._end_final_save(is_saved=is_saved and plan.checkpoint)
             if measured.stop_requested:
                 self._wait_for_signal()
@@ -727,7 +843,9 @@ class Coordinator:
             self._checkpoints.warn_if_slow()
         is_due = self._intervals.checkpoints.is_due_by_steps(self._step, self._checkpoint_step)
         if is_due and not measured.stop_requested:
-            return dataclasses.replace(measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY))
+            return dataclasses.replace(
+                measured, writing=not self._checkpoints.wait(schedule.Wait.BRIEFLY)
+            )
         if self._checkpoints.has_pending and not measured.writing:
             self._checkpoints.conclude_oldest()
             return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
@@ -739,7 +857,10 @@ class Coordinator:
         return RankState(capture(self._items, {**self._items.values, LOOPS: values}), position)
 
     def _capture_checked(self, locate: Locate) -> RankState:
-        """Return the state with its checksums. If the state is suspect, the ranks roll back instead."""
+        """Return the state with its checksums.
+
+        If the state is suspect, the ranks roll back instead.
+        """
         captured, position = self._capture(locate)
         computed = checksums(captured.tensors)
         self.guard.read({key: computed[index] for key, index in captured.indices.items()})
@@ -787,30 +908,44 @@ class Coordinator:
             labels=self.trainings.labels.to_save() if self.group.rank == 0 else {},
         )
         is_first_of_training = not self._snapshot_durations and not is_result
-        if is_first_of_training and self.group.rank == 0 and (warning := describe_unsaved(self._items, captured)):
+        if (
+            is_first_of_training
+            and self.group.rank == 0
+            and (warning := describe_unsaved(self._items, captured))
+        ):
             self.group.report(warning)
-        description = msgspec.structs.replace(captured.description, conditions=self._check.conditions())
+        description = msgspec.structs.replace(
+            captured.description, conditions=self._check.conditions()
+        )
         description = self.guard.annotate(description)
         captured = dataclasses.replace(captured, description=description)
         contents = PartContents(captured, position, header, self.group, self._holders)
         self._holders = contents.holders
-        # All ranks have now read their tensors, and `state_dict()` may have run further collectives.
+        # All ranks have now read their tensors, and `state_dict()` may have run further
+        # collectives.
         check_process_groups(self._queue.device)
         restorable_sizes.report_snapshot(contents, self._items, self.group)
         leaving = self._inbox.stop is not None and self._inbox.stop.leaving
-        if self._intervals.in_memory and not self._memory.prepare(contents.part.size, leaving=leaving):
+        if self._intervals.in_memory and not self._memory.prepare(
+            contents.part.size, leaving=leaving
+        ):
             self._intervals = dataclasses.replace(self._intervals, in_memory=False)
         if self._intervals.in_memory:
             written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
             self._step_counter.store_snapshot(self._step)
         elif checkpoint:
-            self._checkpoints.finish()  # The node may not have enough memory for a second private copy.
+            # The node may not have enough memory for a second private copy.
+            self._checkpoints.finish()
             written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
         if self._intervals.in_memory or checkpoint:
             self.guard.good_step = self._step
         self._snapshot_step, self._snapshot_at = self._step, time.monotonic()
-        self._snapshot_durations.append(self._snapshot_at - start_time - self._memory.allocation_seconds)
-        _log.debug("snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds)
+        self._snapshot_durations.append(
+            self._snapshot_at - start_time - self._memory.allocation_seconds
+        )
+        _log.debug(
+            "snapshot taken", step=self._step, rank=self.group.rank, seconds=self._snapshot_seconds
+        )
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)
             self._record = self._checkpoints.create_record()
@@ -825,15 +960,21 @@ class Coordinator:
         timeout = None
         if (stop := self._inbox.stop) is not None:
             remaining = stop.deadline - time.monotonic()
-            timeout = pending_checkpoint_timeout(remaining, stop.checkpoint_seconds, measured.since_checkpoint)
+            timeout = pending_checkpoint_timeout(
+                remaining, stop.checkpoint_seconds, measured.since_checkpoint
+            )
         shortest = -self.group.maximum([-math.inf if timeout is None else -timeout])[0]
         with self._step_counter.saving():
             if math.isfinite(shortest) and not self._checkpoints.is_written_within(shortest):
                 self._checkpoints.cancel()
-                self.group.report(f"cancelled the checkpoint of step {self._checkpoint_step} to save a later step")
+                self.group.report(
+                    f"cancelled the checkpoint of step {self._checkpoint_step} to save a later step"
+                )
 
     def _end_final_save(self, *, is_saved: bool) -> None:
-        agent_channel.send(self._agent, agent_channel.FinalSaveEnded(self._memory.latest if is_saved else None))
+        agent_channel.send(
+            self._agent, agent_channel.FinalSaveEnded(self._memory.latest if is_saved else None)
+        )
 
     def _finish_saving(self, message: str = "") -> bool:
         """Wait for the replicas and the checkpoint in progress, and return whether the latest one was committed."""
@@ -846,7 +987,10 @@ class Coordinator:
         return is_committed
 
     def _wait_for_signal(self) -> None:
-        """Let the agent send its stop signal, which replaces a deferred one. A script that handles it continues."""
+        """Let the agent send its stop signal, which replaces a deferred one.
+
+        A script that handles it continues.
+        """
         self.sigterm.stop()
         self._stopped = True
         agent_channel.planned_stop.set()

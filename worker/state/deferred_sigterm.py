@@ -1,6 +1,7 @@
 """Defers a SIGTERM that is sent directly to a rank until the ranks have saved their state.
 
-Slurm signals every process of a job by default, so the agent cannot hold the signal back as it does otherwise.
+Slurm signals every process of a job by default, so the agent cannot hold the signal back as it does
+otherwise.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ class DeferredSigterm:
     """A SIGTERM handler that only records the signal, and the previous handler to which it is delivered later.
 
     Args:
-        is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is impossible.
+        is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is
+            impossible.
     """
 
     def __init__(self, is_urgent: Callable[[], bool]) -> None:
@@ -32,7 +34,8 @@ class DeferredSigterm:
         self._deferring = RawValue(ctypes.c_bool, False)  # The worker processes of loaders read it.
         self.is_pending = False
         os.register_at_fork(after_in_child=self._uninstall)
-        atexit.register(self.stop)  # multiprocessing terminates the worker processes at exit, and waits for them.
+        # multiprocessing terminates the worker processes at exit, and waits for them.
+        atexit.register(self.stop)
 
     @property
     def replaces_default(self) -> bool:
@@ -43,18 +46,23 @@ class DeferredSigterm:
         """Start to defer SIGTERM. Does nothing if the signal is ignored or has a native handler."""
         previous = signal.getsignal(signal.SIGTERM)
         if previous not in (None, signal.SIG_IGN, self._handle) and _in_main_thread():
-            self._previous, self._deferring.value = previous, True
+            self._previous = previous
+            self._deferring.value = True
             signal.signal(signal.SIGTERM, self._handle)
 
     def stop(self) -> bool:
         """Stop deferring SIGTERM, and return whether a signal was pending, which the caller must deliver."""
         self._deferring.value = False
         self._uninstall()
-        was_pending, self.is_pending = self.is_pending, False
+        was_pending = self.is_pending
+        self.is_pending = False
         return was_pending
 
     def deliver(self, frame: FrameType | None = None) -> None:
-        """Deliver a pending SIGTERM to the previous handler. If the script continues, later signals are deferred."""
+        """Deliver a pending SIGTERM to the previous handler.
+
+        If the script continues, later signals are deferred.
+        """
         if not self.is_pending:
             return
         self.is_pending = False
@@ -70,7 +78,8 @@ class DeferredSigterm:
 
         The loader would otherwise raise an exception in the rank before it has saved.
         """
-        if not issubclass(type(loader), DataLoader):  # Accelerate's wrappers only claim to be instances.
+        # Accelerate's wrappers only claim to be instances.
+        if not issubclass(type(loader), DataLoader):
             yield
             return
         assert isinstance(loader, DataLoader)
@@ -89,7 +98,8 @@ class DeferredSigterm:
             signal.signal(signal.SIGTERM, self._previous)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if not self._is_installed():  # The script has installed a handler since, which calls the one it replaced.
+        # The script has installed a handler since, which calls the one it replaced.
+        if not self._is_installed():
             if callable(self._previous):
                 self._previous(number, frame)
             return
@@ -102,7 +112,8 @@ class _WorkerInit:
     """A ``worker_init_fn`` that replaces torch's SIGTERM handler, and then calls the loader's own function."""
 
     def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
-        self._original, self._deferring = original, deferring
+        self._original = original
+        self._deferring = deferring
 
     def __call__(self, worker: int) -> None:
         if self._deferring.value:

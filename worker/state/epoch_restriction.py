@@ -22,7 +22,9 @@ _REASON = (
 
 
 class EpochRestriction:
-    """The restriction of a job to its current world size. All ranks call its methods with equal arguments.
+    """The restriction of a job to its current world size.
+
+    All ranks call its methods with equal arguments.
 
     Attributes:
         window: Returns when the open loops of this rank allow a resize.
@@ -39,12 +41,22 @@ class EpochRestriction:
         self.is_resizing = False
 
     def require(self, world_size: int) -> None:
-        """Restrict the job to one world size. If the current size differs, this method does not return."""
-        usable_sizes.report(_SOURCE, UsableSizes((world_size,), _REASON, temporary=True), world_size=self._group.size)
+        """Restrict the job to one world size.
+
+        If the current size differs, this method does not return.
+        """
+        usable_sizes.report(
+            _SOURCE,
+            UsableSizes((world_size,), _REASON, temporary=True),
+            world_size=self._group.size,
+        )
         self.is_active = True
 
     def advance(self, measured: Measurements) -> Measurements:
-        """Update the restriction at a coordination point. If a deferred resize is possible there, request a stop."""
+        """Update the restriction at a coordination point.
+
+        If a deferred resize is possible there, request a stop.
+        """
         if self.is_active and allows_deferred_resize(measured):
             self._lift()
             self.is_resizing = True
@@ -55,7 +67,9 @@ class EpochRestriction:
         if measured.resize_window != ResizeWindow.ALWAYS:
             self.require(self._group.size)
             if measured.resize_deferred:
-                self._group.report_once(f"the job keeps world size {self._group.size}, because {_REASON}")
+                self._group.report_once(
+                    f"the job keeps world size {self._group.size}, because {_REASON}"
+                )
         elif self.is_active:
             self._lift()
         return measured

@@ -1,4 +1,7 @@
-"""Divides a constant global batch among the ranks. This module is pure; see docs/design/resizing.md."""
+"""Divides a constant global batch among the ranks.
+
+This module is pure; see docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from reknit.events import UsableSizes
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GlobalBatch:
-    """The samples of one optimizer step. The constructor raises ``UsageError`` if no world size can divide them."""
+    """The samples of one optimizer step.
+
+    The constructor raises ``UsageError`` if no world size can divide them.
+    """
 
     global_batch_size: int
     micro_batch_size: int
@@ -23,8 +29,8 @@ class GlobalBatch:
                 raise UsageError(f"{name} must be a positive integer, not {value!r}")
         if self.global_batch_size % self.micro_batch_size:
             raise UsageError(
-                f"the global batch size {self.global_batch_size} is not a multiple of the micro-batch size "
-                f"{self.micro_batch_size}",
+                f"the global batch size {self.global_batch_size} is not a multiple of the "
+                f"micro-batch size {self.micro_batch_size}",
                 hint="change one of the two sizes",
             )
 
@@ -47,8 +53,12 @@ class GlobalBatch:
     @property
     def reason(self) -> str:
         """A clause that explains :meth:`world_sizes` to the user."""
-        holders = "ranks" if self.model_parallel_size == 1 else f"groups of {self.model_parallel_size} ranks"
+        holders = (
+            "ranks"
+            if self.model_parallel_size == 1
+            else f"groups of {self.model_parallel_size} ranks"
+        )
         return (
-            f"the {holders} must share a global batch of {self.global_batch_size} samples equally, in micro-batches "
-            f"of {self.micro_batch_size}"
+            f"the {holders} must share a global batch of {self.global_batch_size} samples "
+            f"equally, in micro-batches of {self.micro_batch_size}"
         )

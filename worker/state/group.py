@@ -23,7 +23,8 @@ from reknit.worker.process.script_misuse import warn_once
 
 _EXACT_INTEGERS = 2**53  # The ranks all-reduce float64 values.
 _LENGTH = struct.Struct("<I")  # Precedes a message that is padded.
-_MIN_TIMEOUT = datetime.timedelta(minutes=30)  # gloo's default. The ranks also wait here for checkpoints.
+# gloo's default. The ranks also wait here for checkpoints.
+_MIN_TIMEOUT = datetime.timedelta(minutes=30)
 
 
 class Group:
@@ -38,7 +39,8 @@ class Group:
     def __init__(self) -> None:
         self.rank, self.size = _rank_and_size()
         self._group: Any = None
-        self._work: Any = None  # Kept so that no gloo thread frees its tensor while the interpreter exits.
+        # Kept so that no gloo thread frees its tensor while the interpreter exits.
+        self._work: Any = None
         if self.size > 1:
             self._create()
 
@@ -46,7 +48,8 @@ class Group:
         """Create the group again if the script has destroyed all process groups, and has initialized a new one."""
         if _rank_and_size() != (self.rank, self.size):
             raise UsageError(
-                "the rank or the world size of the default process group has changed between two trainings",
+                "the rank or the world size of the default process group has changed between two "
+                "trainings",
                 hint="initialize each process group with the ranks that the launcher has assigned",
             )
         if self.size > 1:
@@ -63,15 +66,21 @@ class Group:
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""
-        return self._reduce(torch.tensor(values, dtype=torch.float64, device="cpu"), dist.ReduceOp.MAX).tolist()
+        return self._reduce(
+            torch.tensor(values, dtype=torch.float64, device="cpu"), dist.ReduceOp.MAX
+        ).tolist()
 
     def total(self, value: int) -> int:
         """Return the sum of a 64-bit integer over all ranks."""
-        return int(self._reduce(torch.tensor([value], dtype=torch.int64, device="cpu"), dist.ReduceOp.SUM))
+        return int(
+            self._reduce(torch.tensor([value], dtype=torch.int64, device="cpu"), dist.ReduceOp.SUM)
+        )
 
     def xor(self, values: Sequence[int]) -> list[int]:
         """Return the elementwise exclusive or of signed 64-bit integers over all ranks."""
-        return self._reduce(torch.tensor(values, dtype=torch.int64, device="cpu"), dist.ReduceOp.BXOR).tolist()
+        return self._reduce(
+            torch.tensor(values, dtype=torch.int64, device="cpu"), dist.ReduceOp.BXOR
+        ).tolist()
 
     def broadcast(self, value: object, kind: Any, *, source: int) -> Any:
         """Return the ``value`` of the rank ``source``."""
@@ -95,17 +104,26 @@ class Group:
         """Return whether each digest is equal on all ranks that have it."""
         values: list[float] = []
         for digest in digests:
-            values += [-math.inf if digest is None else sign * (digest % _EXACT_INTEGERS) for sign in (1, -1)]
+            values += [
+                -math.inf if digest is None else sign * (digest % _EXACT_INTEGERS)
+                for sign in (1, -1)
+            ]
         maxima = self.maximum(values)
-        return all(highest <= -negated for highest, negated in zip(maxima[::2], maxima[1::2], strict=True))
+        return all(
+            highest <= -negated for highest, negated in zip(maxima[::2], maxima[1::2], strict=True)
+        )
 
     def barrier(self) -> None:
         """Wait until all ranks have arrived. The ranks may exit afterward."""
-        with suppress(RuntimeError):  # A rank that exits first can break the collective for the others.
+        # A rank that exits first can break the collective for the others.
+        with suppress(RuntimeError):
             self.maximum([0.0])
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
-        """Return each rank's ``value``. The cost for each rank grows with the world size, so it should not recur."""
+        """Return each rank's ``value``.
+
+        The cost for each rank grows with the world size, so it should not recur.
+        """
         if self.size == 1:
             return [value]
         # gloo's own all-gather would pad each message to the largest one.
@@ -116,7 +134,9 @@ class Group:
         joined = torch.zeros(bounds[-1], dtype=torch.uint8, device="cpu")
         joined[bounds[self.rank] : bounds[self.rank + 1]] = ours
         data = self._reduce(joined, dist.ReduceOp.SUM).numpy().data
-        return [msgpack_codec.decode(data[start:end], kind) for start, end in itertools.pairwise(bounds)]
+        return [
+            msgpack_codec.decode(data[start:end], kind) for start, end in itertools.pairwise(bounds)
+        ]
 
     def gather(self, value: object) -> list[bytes]:
         """Return each rank's ``value`` on rank 0, still encoded as msgpack, and an empty list on the other ranks."""
@@ -128,12 +148,19 @@ class Group:
         return [_unpadded(message) for message in gathered]
 
     def scatter(self, values: Sequence[object], kind: Any) -> Any:
-        """Return this rank's element of the ``values`` of rank 0. The argument is ignored on the other ranks."""
+        """Return this rank's element of the ``values`` of rank 0.
+
+        The argument is ignored on the other ranks.
+        """
         if self.size == 1:
             return values[0]
         messages = self._padded(values if self.rank == 0 else [None])
         ours = torch.empty_like(messages[0])
-        self._wait(dist.scatter(ours, messages if self.rank == 0 else None, 0, group=self._group, async_op=True))
+        self._wait(
+            dist.scatter(
+                ours, messages if self.rank == 0 else None, 0, group=self._group, async_op=True
+            )
+        )
         return msgpack_codec.decode(_unpadded(ours), kind)
 
     def _padded(self, values: Sequence[object]) -> list[torch.Tensor]:

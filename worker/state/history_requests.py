@@ -1,6 +1,7 @@
 """Applies an operator's rollbacks and skips when the ranks start. See docs/design/rollback.md.
 
-Only the ranks can verify that they are able to continue as requested, so nothing is recorded before they have done so.
+Only the ranks can verify that they are able to continue as requested, so nothing is recorded before
+they have done so.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath
 from reknit.config.child_process_env import RunContext
-from reknit.events import CheckpointCommitted, History, HistoryChanged, HistoryChangeRefused, HistoryRequest
+from reknit.events import (
+    CheckpointCommitted,
+    History,
+    HistoryChanged,
+    HistoryChangeRefused,
+    HistoryRequest,
+)
 from reknit.job.run import history
 from reknit.job.run.history import RecordedChange
 from reknit.worker.process import agent_channel
@@ -70,17 +77,21 @@ class HistoryRequests:
         self._runs = {context.run, context.resume_run, context.first_run} - {""}
 
     def apply(self) -> agent_channel.Attached:
-        """Return the agent's reply with the resulting history, which is the same on all ranks. This is collective.
+        """Return the agent's reply with the resulting history, which is the same on all ranks.
+
+        This is collective.
 
         Raises:
-            UsageError: If the request of `reknit run` is refused. A running job continues unchanged instead.
+            UsageError: If the request of `reknit run` is refused. A running job continues unchanged
+                instead.
         """
         ours = self._current_history() if self._group.rank == 0 else None
         self._history = self._group.broadcast(ours, History, source=0)
         for request in self._history.pending:
             outcome = self._decide(request)
             self._publish(outcome)
-            if isinstance(outcome, HistoryChanged):  # The steps that a replay would check are no longer the next ones.
+            # The steps that a replay would check are no longer the next ones.
+            if isinstance(outcome, HistoryChanged):
                 checks = msgspec.structs.replace(self._attached.numerical_checks, replay=None)
                 self._attached = msgspec.structs.replace(self._attached, numerical_checks=checks)
         return self._attached.with_history(self._history)
@@ -91,7 +102,8 @@ class HistoryRequests:
         if self._history.pending:
             changes = self._retrying(self._read_changes)
         elif self._history.may_be_stale:
-            with suppress(CheckpointError, StoreUnreachable):  # A resume from memory must survive an outage.
+            # A resume from memory must survive an outage.
+            with suppress(CheckpointError, StoreUnreachable):
                 changes = call_within(self._read_changes, self._context.checkpoint_dir)
         changes = history.of_lineage(changes, self._runs)
         for change in changes:
@@ -102,20 +114,27 @@ class HistoryRequests:
     def _decide(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
         is_first = self._group.rank == 0
         try:
-            change: RecordedChange = self._agree(lambda: self._plan(request) if is_first else None, RecordedChange)
+            change: RecordedChange = self._agree(
+                lambda: self._plan(request) if is_first else None, RecordedChange
+            )
             self._agree(lambda: self._verify(change.event.target), None)
             self._agree(lambda: self._record(change) if is_first else None, None)
         except _Refused as error:
             reason = f"refused {history.format_flags(request)}: {error}"
             if request.is_from_submission:
-                raise UsageError(reason, hint="no state was lost; change or remove the option") from None
+                raise UsageError(
+                    reason, hint="no state was lost; change or remove the option"
+                ) from None
             self._group.report(f"warning: {reason}; training continues from the latest state")
             return HistoryChangeRefused(run=self._context.run, request=request, reason=reason)
         self._group.report(history.describe_change(change.event))
         return change.event
 
     def _agree(self, work: Callable[[], object], kind: Any) -> Any:
-        """Return the result of rank 0, unless a rank objects. After an outage, the next attempt decides instead."""
+        """Return the result of rank 0, unless a rank objects.
+
+        After an outage, the next attempt decides instead.
+        """
         result = None
         problem = None
         try:
@@ -135,9 +154,15 @@ class HistoryRequests:
         if request.skip_steps and self._is_trainer:
             raise UsageError("only state.loop() can skip steps, but this script uses a Trainer")
         listed = self._retrying(lambda: list_checkpoints(context.checkpoint_dir, context.job))
-        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-        target = None if request.rollback_to is None else rollback_target(usable, request.rollback_to)
-        saved_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
+        usable = candidates(
+            listed, run=context.run, resume=context.resume, after=context.resume_run
+        )
+        target = (
+            None if request.rollback_to is None else rollback_target(usable, request.rollback_to)
+        )
+        saved_step = next(
+            (item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0
+        )
         latest_step = max([saved_step, *self._snapshot_steps()])
         event = HistoryChanged(
             run=context.run,
@@ -150,7 +175,9 @@ class HistoryRequests:
         manifests = [item.manifest for item in listed if item.manifest is not None]
         runs = {earlier for run in self._runs for earlier in ancestry(manifests, run)}
         return RecordedChange(
-            event=event, runs=tuple(sorted(runs)), target_number=None if target is None else target.number
+            event=event,
+            runs=tuple(sorted(runs)),
+            target_number=None if target is None else target.number,
         )
 
     def _describe(self, target: Manifest) -> CheckpointCommitted:
@@ -185,7 +212,8 @@ class HistoryRequests:
             if self._attached.event_log:
                 records.wait_for_term(context.run, self._attached.event_log)
             for item in list_checkpoints(context.checkpoint_dir, context.job):
-                if run_of_listed(item) in change.runs:  # The steps after this checkpoint are now meant to differ.
+                # The steps after this checkpoint are now meant to differ.
+                if run_of_listed(item) in change.runs:
                     remove_step_record(item.path)
             while change not in (changes := self._read_changes()):
                 path = change_path(self._directory, len(changes) + 1)
@@ -194,7 +222,8 @@ class HistoryRequests:
         try:
             self._retrying(append)
         except (CheckpointError, OSError):
-            if change not in self._retrying(self._read_changes):  # A change that readers see cannot be refused.
+            # A change that readers see cannot be refused.
+            if change not in self._retrying(self._read_changes):
                 raise
 
     def _publish(self, event: HistoryChanged | HistoryChangeRefused) -> None:

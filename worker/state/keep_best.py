@@ -1,4 +1,7 @@
-"""Decides which saved state a value of the ``--keep-best`` metric belongs to. See docs/design/progress.md."""
+"""Decides which saved state a value of the ``--keep-best`` metric belongs to.
+
+See docs/design/progress.md.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +39,13 @@ class KeepBest:
         return recorder.evaluation is not None
 
     def take(self) -> dict[str, float]:
-        """Return the value of the lowest rank that has one, by name, unless it is not finite. This is collective."""
+        """Return the value of the lowest rank that has one, by name, unless it is not finite.
+
+        This is collective.
+        """
         value = self._group.first(recorder.evaluation, float)
-        recorder.evaluation, self._was_logged = None, True
+        recorder.evaluation = None
+        self._was_logged = True
         return {self.metric: value} if math.isfinite(value) else {}
 
     def discard(self) -> None:
@@ -46,8 +53,9 @@ class KeepBest:
         if self.is_pending:
             self._was_logged = True
             self._group.report_once(
-                f"warning: --keep-best ignores a value of {self.metric}, because training continued before the state "
-                "could be saved; log it at the end of a step or an epoch"
+                f"warning: --keep-best ignores a value of {self.metric}, because training "
+                "continued before the state could be saved; log it at the end of a step or an "
+                "epoch"
             )
         recorder.evaluation = None
 
@@ -55,18 +63,27 @@ class KeepBest:
         """Warn once if the script has not logged the metric."""
         if self.metric and not self._was_logged:
             self._group.report_once(
-                f"warning: --keep-best has found no value of {self.metric} since the ranks started; pass it to "
-                "reknit.log inside state.loop()"
+                f"warning: --keep-best has found no value of {self.metric} since the ranks "
+                "started; pass it to reknit.log inside state.loop()"
             )
 
     def missing_on_some_ranks(self) -> UsageError:
         """Return the error for a step in which only some ranks have logged the metric."""
-        return UsageError(f"only some ranks logged {self.metric}, the metric of --keep-best, in a step", hint=_HINT)
+        return UsageError(
+            f"only some ranks logged {self.metric}, the metric of --keep-best, in a step",
+            hint=_HINT,
+        )
 
     @contextlib.contextmanager
     def explaining_delay(self) -> Iterator[None]:
-        """Print the likely cause if a collective blocks for long. The other ranks cannot know that this one waits."""
-        message = f"warning: rank {self._group.rank} waits for the other ranks to log {self.metric}; {_HINT}"
+        """Print the likely cause if a collective blocks for long.
+
+        The other ranks cannot know that this one waits.
+        """
+        message = (
+            f"warning: rank {self._group.rank} waits for the other ranks to log {self.metric}; "
+            f"{_HINT}"
+        )
         timer = threading.Timer(_PATIENCE, report, [message])
         timer.daemon = True
         timer.start()

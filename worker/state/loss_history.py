@@ -1,4 +1,7 @@
-"""Detects spikes in a sequence of losses. All functions are pure. See docs/design/loss-spikes.md."""
+"""Detects spikes in a sequence of losses.
+
+All functions are pure. See docs/design/loss-spikes.md.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,18 @@ from msgspec.structs import replace
 
 from reknit.events import LossSpike
 
-WINDOW = 128  # This number and `_OUTLIER_DEVIATIONS` are the defaults of OLMo-core's `SkipStepOptimizer`.
+# This number and `_OUTLIER_DEVIATIONS` are the defaults of OLMo-core's `SkipStepOptimizer`.
+WINDOW = 128
 MAX_SPIKES = 3
 _OUTLIER_DEVIATIONS = 6
 _NORMAL_DEVIATIONS = 2  # A loss between the two limits may be the beginning of a spike.
 _OUTLIERS_PER_SPIKE = 5  # The default of LLM Foundry's `KillLossSpike`.
-_EXTREME_MARGINS = 10  # Two outliers of this size suffice, because five entries of a sparse log can take hours.
+# Two outliers of this size suffice, because five entries of a sparse log can take hours.
+_EXTREME_MARGINS = 10
 _MIN_VALUES = 4
 _WARMUP_STEPS = 50
-_RELATIVE_MARGIN = 0.1  # A fraction of `LossHistory.scale`. The deviation of a converged loss is almost zero.
+# A fraction of `LossHistory.scale`. The deviation of a converged loss is almost zero.
+_RELATIVE_MARGIN = 0.1
 _ABSOLUTE_MARGIN = 0.01  # For a loss that starts at zero, as that of a policy gradient does.
 _RECOVERY_TOLERANCE = 0.1  # A fraction of the smallest margin.
 _MAX_MAGNITUDE = 1e100  # Sums must not overflow.
@@ -69,7 +75,9 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
     if loss.value <= mean + margin:
         return _extend_window(_mark_recoveries(history, mean))
 
-    extreme_count = sum(outlier.value > mean + _EXTREME_MARGINS * margin for outlier in history.outliers)
+    extreme_count = sum(
+        outlier.value > mean + _EXTREME_MARGINS * margin for outlier in history.outliers
+    )
     if len(history.outliers) < _OUTLIERS_PER_SPIKE and extreme_count < 2:
         return history
     if not _is_in_spike(history):
@@ -110,6 +118,7 @@ def _add_spike(history: LossHistory, *, recovery_level: float) -> LossHistory:
     )
     earlier = list(history.spikes)
     if len(earlier) == MAX_SPIKES:
-        # The oldest spikes without a recovery matter most, because all later states are affected by them.
+        # The oldest spikes without a recovery matter most, because all later states are affected by
+        # them.
         earlier.remove(next((one for one in earlier if one.has_recovered), earlier[-1]))
     return replace(history, spikes=(*earlier, spike))

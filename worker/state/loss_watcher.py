@@ -1,4 +1,7 @@
-"""Passes the logged losses to the spike detector, and reports its findings. See docs/design/loss-spikes.md."""
+"""Passes the logged losses to the spike detector, and reports its findings.
+
+See docs/design/loss-spikes.md.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,23 @@ from .loss_history import Loss, LossHistory, observe, start_training
 
 
 class LossWatcher:
-    """The loss history of one rank. Only the lowest rank that logs a loss saves and reports its history.
+    """The loss history of one rank.
+
+    Only the lowest rank that logs a loss saves and reports its history.
 
     Args:
-        find_checkpoint: Returns the step of the latest checkpoint up to a step, or None. It may block.
+        find_checkpoint: Returns the step of the latest checkpoint up to a step, or None. It may
+            block.
     """
 
     def __init__(
-        self, agent: socket.socket, run: str, *, rank: int, size: int, find_checkpoint: Callable[[int], int | None]
+        self,
+        agent: socket.socket,
+        run: str,
+        *,
+        rank: int,
+        size: int,
+        find_checkpoint: Callable[[int], int | None],
     ) -> None:
         self._agent = agent
         self._run = run
@@ -69,7 +81,9 @@ class LossWatcher:
         """Return the history for this rank's part of a snapshot, if any."""
         if not self._is_selected:
             return None
-        return replace(self._history, spikes=tuple(map(self._with_found_checkpoint, self._history.spikes)))
+        return replace(
+            self._history, spikes=tuple(map(self._with_found_checkpoint, self._history.spikes))
+        )
 
     def flush(self) -> None:
         """Wait briefly until the agent has the latest report."""
@@ -77,7 +91,8 @@ class LossWatcher:
             wait([self._report], LISTING_TIMEOUT)
 
     def _with_found_checkpoint(self, spike: LossSpike) -> LossSpike:
-        # Retention must keep the checkpoint that the alert has named, even if a later one is committed afterward.
+        # Retention must keep the checkpoint that the alert has named, even if a later one is
+        # committed afterward.
         return replace(spike, good_step=self._found_checkpoints.get(spike.step, spike.good_step))
 
     def _report_changes(self) -> None:
@@ -92,9 +107,13 @@ class LossWatcher:
         if after is not None:
             wait([after])
         located = tuple(self._locate(self._with_found_checkpoint(spike)) for spike in spikes)
-        self._found_checkpoints = {spike.step: spike.good_step for spike in located if spike.has_checkpoint}
+        self._found_checkpoints = {
+            spike.step: spike.good_step for spike in located if spike.has_checkpoint
+        }
         with suppress(OSError):
-            agent_channel.send(self._agent, agent_channel.SpikesChanged(LossSpikesChanged(self._run, located)))
+            agent_channel.send(
+                self._agent, agent_channel.SpikesChanged(LossSpikesChanged(self._run, located))
+            )
 
     def _locate(self, spike: LossSpike) -> LossSpike:
         try:

@@ -19,8 +19,13 @@ class Milestones:
         counter: The file descriptor of this rank's step counter.
     """
 
-    def __init__(self, agent: socket.socket | None, attached: agent_channel.Attached, run: str, counter: int) -> None:
-        self._agent, self._run, self._generation, self._counter = agent, run, attached.generation, counter
+    def __init__(
+        self, agent: socket.socket | None, attached: agent_channel.Attached, run: str, counter: int
+    ) -> None:
+        self._agent = agent
+        self._run = run
+        self._generation = attached.generation
+        self._counter = counter
         self.reached = attached.reached_step
         """The highest number of steps that an earlier attempt has completed."""
         self.workload: Workload | None = None

@@ -8,13 +8,19 @@ from collections.abc import Callable
 from reknit._utils.errors import UsageError
 
 DEFAULT_MAX_TRAININGS = 32
-"""This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of hundreds of epochs."""
-_HIGHEST_MAX_TRAININGS = 500  # The header of a snapshot has a fixed size, and names a checkpoint for each training.
+"""This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
+hundreds of epochs.
+"""
+# The header of a snapshot has a fixed size, and names a checkpoint for each training.
+_HIGHEST_MAX_TRAININGS = 500
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Options:
-    """The arguments of ``State`` that are not items. The constructor raises ``UsageError`` if one is invalid."""
+    """The arguments of ``State`` that are not items.
+
+    The constructor raises ``UsageError`` if one is invalid.
+    """
 
     snapshot_every: int | None = None
     on_resize: Callable[[int, int], object] | None = None
@@ -28,7 +34,9 @@ class Options:
             raise UsageError(f"snapshot_every must be a positive number of steps, not {steps!r}")
         limit = self.max_trainings
         if type(limit) is not int or not 1 <= limit <= _HIGHEST_MAX_TRAININGS:
-            raise UsageError(f"max_trainings must be between 1 and {_HIGHEST_MAX_TRAININGS}, not {limit!r}")
+            raise UsageError(
+                f"max_trainings must be between 1 and {_HIGHEST_MAX_TRAININGS}, not {limit!r}"
+            )
 
     def changed(self) -> list[str]:
         """Return the names of the options that differ from their defaults."""

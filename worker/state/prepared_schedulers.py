@@ -20,12 +20,14 @@ from .group import Group
 from .saved import SavedState
 
 _DEPENDS_ON_SIZE = (
-    "a scheduler that Accelerate has prepared advances once for each process, so its schedule would change; use a "
-    "LambdaLR with a function whose numbers of steps are multiplied by num_processes, or do not prepare the scheduler"
+    "a scheduler that Accelerate has prepared advances once for each process, so its schedule "
+    "would change; use a LambdaLR with a function whose numbers of steps are multiplied by "
+    "num_processes, or do not prepare the scheduler"
 )
 _UNVERIFIED = (
-    "moved a prepared scheduler to its position at the new world size; its rate is constant there, so State cannot "
-    "verify that the script multiplies the steps of any later decay by num_processes"
+    "moved a prepared scheduler to its position at the new world size; its rate is constant "
+    "there, so State cannot verify that the script multiplies the steps of any later decay by "
+    "num_processes"
 )
 
 
@@ -39,16 +41,23 @@ def report_sizes(items: Items, saved: SavedState | None, group: Group) -> None:
 def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations: bool) -> None:
     """Convert the restored schedulers, or end the attempt if that would change a learning rate.
 
-    ``has_same_iterations`` is true if an iteration has as many samples across all ranks as before the resize.
+    ``has_same_iterations`` is true if an iteration has as many samples across all ranks as before
+    the resize.
     """
     if not _schedulers(items):
         return
-    keeps_batch = has_same_iterations or declared_batch() is not None or _has_other_accumulation(items, saved)
+    keeps_batch = (
+        has_same_iterations or declared_batch() is not None or _has_other_accumulation(items, saved)
+    )
     if not keeps_batch:
-        return  # The batch follows the world size, so the schedulers still advance in proportion to the samples.
+        # The batch follows the world size, so the schedulers still advance in proportion to the
+        # samples.
+        return
     if not all(convert(one, saved.world_size, group.size) for one in _schedulers(items)):
         restorable_sizes.require(saved.world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
-    if any(one.last_epoch and _has_same_rates(one, one.last_epoch - 1) for one in _schedulers(items)):
+    if any(
+        one.last_epoch and _has_same_rates(one, one.last_epoch - 1) for one in _schedulers(items)
+    ):
         group.report_once(_UNVERIFIED)
 
 
@@ -69,7 +78,10 @@ def _is_convertible(scheduler: Any) -> bool:
 
 
 def _has_same_rates(scheduler: Any, position: int) -> bool:
-    rates = [base * factor(position) for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)]
+    rates = [
+        base * factor(position)
+        for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+    ]
     return all(map(math.isclose, rates, scheduler.get_last_lr()))
 
 

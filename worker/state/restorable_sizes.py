@@ -12,17 +12,21 @@ from .saved import SavedState
 from .snapshots.contents import PartContents
 
 _NOT_RESHARDABLE = (
-    "parameters or optimizer states differ between ranks and are not shards of one DTensor; to resize the job, keep "
-    "them equal on all ranks, or shard them with DTensor (for example, fully_shard)"
+    "parameters or optimizer states differ between ranks and are not shards of one DTensor; to "
+    "resize the job, keep them equal on all ranks, or shard them with DTensor (for example, "
+    "fully_shard)"
 )
 _INSIDE_ACCUMULATION = (
-    "the latest state was saved inside a gradient accumulation, whose gradients are valid only at that world size; the "
-    "job can be resized after the next optimizer step has been saved"
+    "the latest state was saved inside a gradient accumulation, whose gradients are valid only "
+    "at that world size; the job can be resized after the next optimizer step has been saved"
 )
 
 
 def require(world_size: int, reason: str, group: Group, *, source: str = "resume") -> None:
-    """Restrict the job to one world size. If the group has another size, this function ends the attempt."""
+    """Restrict the job to one world size.
+
+    If the group has another size, this function ends the attempt.
+    """
     usable_sizes.report(source, UsableSizes((world_size,), reason), world_size=group.size)
 
 
@@ -33,10 +37,12 @@ def report_saved(saved: SavedState, items: Items, group: Group) -> None:
         return
     if not saved.header.is_result:
         require(saved.world_size, _INSIDE_ACCUMULATION, group, source="accumulation")
-    elif saved.resized:  # Scripts usually discard these gradients, and no later snapshot could lift a restriction.
+    elif saved.resized:
+        # Scripts usually discard these gradients, and no later snapshot could lift a restriction.
         group.report_once(
-            f"warning: a training ended inside a gradient accumulation at step {saved.step}; if the script applies "
-            "these gradients later, they are weighted for the previous world size"
+            f"warning: a training ended inside a gradient accumulation at step {saved.step}; if "
+            "the script applies these gradients later, they are weighted for the previous world "
+            "size"
         )
 
 
@@ -51,8 +57,13 @@ def report_snapshot(contents: PartContents, items: Items, group: Group) -> None:
         usable_sizes.report("accumulation", None, world_size=group.size)
 
 
-def _report_partitions(items: Items, world_size: int, group: Group, *, is_reshardable: bool) -> None:
-    """Report a state that cannot be resharded. The restriction stays, since a restart loads finished trainings too."""
+def _report_partitions(
+    items: Items, world_size: int, group: Group, *, is_reshardable: bool
+) -> None:
+    """Report a state that cannot be resharded.
+
+    The restriction stays, since a restart loads finished trainings too.
+    """
     if items.engines():
         reason = "the state of a DeepSpeed engine cannot be resharded"
     elif any(map(optimizers.is_zero_redundancy, items.values.values())):

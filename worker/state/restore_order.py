@@ -1,4 +1,7 @@
-"""Chooses between the snapshots and the checkpoints of a run, in both modes. All functions are pure."""
+"""Chooses between the snapshots and the checkpoints of a run, in both modes.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from .snapshots.parts import Part, SnapshotId
 
 
 class Position(NamedTuple):
-    """A point in the history of a run. The generation is compared first, because a restore can reduce the step."""
+    """A point in the history of a run.
+
+    The generation is compared first, because a restore can reduce the step.
+    """
 
     generation: int
     step: int
@@ -37,21 +43,28 @@ def restore_order(
     restored: Position | None = None,
     preferred: SnapshotId | None = None,
 ) -> list[Part]:
-    """Return the snapshots to try, in order. If none of them is intact, the run resumes from its checkpoints.
+    """Return the snapshots to try, in order.
+
+    If none of them is intact, the run resumes from its checkpoints.
 
     Args:
         snapshots: One header of each complete snapshot.
         checkpoint: The run's latest checkpoint.
         restored: The run's latest restore, if it is known.
-        preferred: An earlier snapshot that replaces the latest one, because the steps between them should run again.
+        preferred: An earlier snapshot that replaces the latest one, because the steps between them
+            should run again.
     """
     if checkpoint is not None and _is_abandoned(checkpoint, restored):
         checkpoint = None
     valid = [part for part in snapshots if not _is_abandoned(_position(part), restored)]
     if all(is_superseded(part, checkpoint) for part in valid):
         return []
-    usable = [part for part in valid if part.snapshot == preferred or not is_superseded(part, checkpoint)]
-    return sorted(usable, key=lambda part: (part.snapshot == preferred, part.snapshot), reverse=True)
+    usable = [
+        part for part in valid if part.snapshot == preferred or not is_superseded(part, checkpoint)
+    ]
+    return sorted(
+        usable, key=lambda part: (part.snapshot == preferred, part.snapshot), reverse=True
+    )
 
 
 def _position(snapshot: Part) -> Position:
@@ -60,4 +73,8 @@ def _position(snapshot: Part) -> Position:
 
 def _is_abandoned(state: Position, restored: Position | None) -> bool:
     """Return whether the run has since returned to an earlier step."""
-    return restored is not None and state.generation < restored.generation and state.step > restored.step
+    return (
+        restored is not None
+        and state.generation < restored.generation
+        and state.step > restored.step
+    )

@@ -1,4 +1,7 @@
-"""What an agent passes to its saver process. The agent imports this module, so it must not import torch."""
+"""What an agent passes to its saver process.
+
+The agent imports this module, so it must not import torch.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,9 @@ class Source(Protocol):
     copies: int  # The number of copies of each part that are worth trying.
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
-        """Return ``size`` bytes of a copy of the part that ``rank`` saved. Several threads may call this method.
+        """Return ``size`` bytes of a copy of the part that ``rank`` saved.
+
+        Several threads may call this method.
 
         Raises:
             CheckpointError: If that copy cannot be read.
@@ -54,9 +56,9 @@ class Source(Protocol):
 class SavedState:
     """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
 
-    :meth:`verify` finds damage before any object is changed, but keeps only a bounded amount of data. The remaining
-    tensors are read and verified again whenever they are loaded. If the world size has increased, each additional rank
-    loads the values of rank ``rank % saved_world_size``.
+    :meth:`verify` finds damage before any object is changed, but keeps only a bounded amount of
+    data. The remaining tensors are read and verified again whenever they are loaded. If the world
+    size has increased, each additional rank loads the values of rank ``rank % saved_world_size``.
 
     Args:
         source: The snapshot or checkpoint.
@@ -81,7 +83,8 @@ class SavedState:
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)
         self.is_reshardable = is_reshardable(source.parts)
-        # A loader's worker processes would otherwise keep the tensors in memory after this rank has freed them.
+        # A loader's worker processes would otherwise keep the tensors in memory after this rank has
+        # freed them.
         close = weakref.WeakMethod(self.close)
         os.register_at_fork(after_in_child=lambda: (method := close()) and method())
 
@@ -89,16 +92,23 @@ class SavedState:
         """Raise ``StateError`` if the world size has changed and the state cannot be redistributed."""
         if self.resized and not self.is_reshardable:
             raise StateError(
-                f"a state saved with {self.world_size} ranks cannot be loaded with world size {self._new_world_size}, "
-                "because parameters or optimizer states differ between ranks and are not shards of one DTensor",
-                hint=f"run with {self.world_size} ranks, or shard with DTensor (for example, fully_shard)",
+                f"a state saved with {self.world_size} ranks cannot be loaded with world size "
+                f"{self._new_world_size}, because parameters or optimizer states differ between "
+                "ranks and are not shards of one DTensor",
+                hint=(
+                    f"run with {self.world_size} ranks, or shard with DTensor (for example, "
+                    "fully_shard)"
+                ),
             )
 
-    def needed_tensors(self, own_block: Callable[[StoredTensor], Block | None]) -> list[StoredTensor]:
+    def needed_tensors(
+        self, own_block: Callable[[StoredTensor], Block | None]
+    ) -> list[StoredTensor]:
         """Return the nonempty tensors and shards that this rank loads.
 
         Args:
-            own_block: Returns this rank's new shard of a saved DTensor, or None if that is not known yet.
+            own_block: Returns this rank's new shard of a saved DTensor, or None if that is not
+                known yet.
         """
         needed = []
         blocks: dict[tuple[str, tuple[int, ...]], Block | None] = {}
@@ -117,7 +127,8 @@ class SavedState:
         """Verify the tensors that this rank needs, and return their size in bytes.
 
         Args:
-            templates: Returns the live DTensors by path, which determine the shards to read after a resize.
+            templates: Returns the live DTensors by path, which determine the shards to read after a
+                resize.
 
         Raises:
             CheckpointError: If no intact copy of a tensor can be read.
@@ -126,7 +137,11 @@ class SavedState:
 
         def own_block(stored: StoredTensor) -> Block | None:
             template = templates().get(stored.sharded_like)
-            return None if template is None else dtensors.own_block(dtensors.placeholder(stored, template))
+            return (
+                None
+                if template is None
+                else dtensors.own_block(dtensors.placeholder(stored, template))
+            )
 
         needed = self.needed_tensors(own_block)
         # Keeping the smallest tensors saves the most requests.
@@ -151,16 +166,22 @@ class SavedState:
         return sum(stored.size for stored in needed)
 
     def read(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a stored tensor or shard as a new CPU tensor. Raises ``CheckpointError`` if no copy is intact."""
+        """Return a stored tensor or shard as a new CPU tensor.
+
+        Raises ``CheckpointError`` if no copy is intact.
+        """
         tensor = torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
         self._stream(stored, functools.partial(dtensors.copy_overlap, tensor, Block.of(stored)))
         return tensor
 
     def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
-        """Copy a saved tensor into a tensor of the same global shape. Either of them may be sharded.
+        """Copy a saved tensor into a tensor of the same global shape.
+
+        Either of them may be sharded.
 
         Raises:
-            CheckpointError: If no intact copy of the data can be read. The contents of the target are then undefined.
+            CheckpointError: If no intact copy of the data can be read. The contents of the target
+                are then undefined.
             StateError: If the saved ranks did not have all of the data.
         """
         wanted = dtensors.own_block(target)
@@ -168,7 +189,9 @@ class SavedState:
         if sum(Block.of(shard).intersect(wanted).numel for shard in shards) != wanted.numel:
             raise StateError(f"the saved shards of {stored.path} do not cover this rank's shard")
         for shard in shards:
-            self._stream(shard, functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted))
+            self._stream(
+                shard, functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted)
+            )
 
     def close(self) -> None:
         """Close the snapshot or checkpoint that was being read, and free the tensors."""
@@ -179,7 +202,8 @@ class SavedState:
     def _find_shards(self, stored: StoredTensor, wanted: Block) -> list[StoredTensor]:
         """Return the saved shards of a tensor that overlap a block.
 
-        The grid only determines the order of the search, so the result is also correct for unknown placements.
+        The grid only determines the order of the search, so the result is also correct for unknown
+        placements.
         """
         if not wanted.numel:
             return []
@@ -188,7 +212,9 @@ class SavedState:
         grid = self.description.grids[stored.sharded_like]
         found: dict[Block, StoredTensor] = {}
         missing = wanted.numel
-        for rank in itertools.chain(expected_holders(grid, stored.global_shape, wanted), range(self.world_size)):
+        for rank in itertools.chain(
+            expected_holders(grid, stored.global_shape, wanted), range(self.world_size)
+        ):
             shard = self._shard_table(rank).get(stored.path)
             if shard is None or (block := Block.of(shard)) in found:
                 continue
@@ -205,7 +231,10 @@ class SavedState:
         return self._shard_tables[rank]
 
     def _stream(self, stored: StoredTensor, consume: Callable[[torch.Tensor, Block], None]) -> None:
-        """Pass each piece of a tensor to ``consume``. After a damaged copy, the pieces of the next copy follow."""
+        """Pass each piece of a tensor to ``consume``.
+
+        After a damaged copy, the pieces of the next copy follow.
+        """
         if (pieces := self._cache.get(stored)) is not None:
             for block, piece in pieces.items():
                 consume(piece, block)
@@ -226,7 +255,9 @@ class SavedState:
             return checksum.value()
 
         if stored.size:
-            first_intact(self._source, stored.path, read_copy, lambda checksum: checksum == stored.checksum)
+            first_intact(
+                self._source, stored.path, read_copy, lambda checksum: checksum == stored.checksum
+            )
 
     def _read_segment(self, segment: int, offset: int, size: int, copy: int) -> Buffer:
         slices = self._segments[segment]
@@ -237,7 +268,9 @@ class SavedState:
             end = min(offset + size, one.start + one.size)
             if start >= end:
                 break
-            pieces.append(self._source.read(rank, one.offset + start - one.start, end - start, copy))
+            pieces.append(
+                self._source.read(rank, one.offset + start - one.start, end - start, copy)
+            )
         return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
 
 
@@ -249,18 +282,28 @@ def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
 
 
 def read_description(source: Source, rank: int) -> Description:
-    """Read and verify the metadata that a rank has saved. Raises ``CheckpointError`` if it is damaged."""
+    """Read and verify the metadata that a rank has saved.
+
+    Raises ``CheckpointError`` if it is damaged.
+    """
     part = source.parts[rank]
-    data = _read_metadata(source, rank, part.description_offset, part.description_size, part.description_digest)
+    data = _read_metadata(
+        source, rank, part.description_offset, part.description_size, part.description_digest
+    )
     description: Description = msgpack_codec.decode(data, Description)
     return description
 
 
 def read_shard_table(source: Source, rank: int) -> dict[str, StoredTensor]:
-    """Read and verify the shards that a rank has saved, by path. Raises ``CheckpointError`` if the table is damaged."""
+    """Read and verify the shards that a rank has saved, by path.
+
+    Raises ``CheckpointError`` if the table is damaged.
+    """
     part = source.parts[rank]
     offset = part.description_offset + part.description_size
-    return shard_table.decode(_read_metadata(source, rank, offset, part.shard_table_size, part.shard_table_digest))
+    return shard_table.decode(
+        _read_metadata(source, rank, offset, part.shard_table_size, part.shard_table_digest)
+    )
 
 
 def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: int) -> memoryview:
@@ -272,7 +315,9 @@ def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: in
     )
 
 
-def first_intact(source: Source, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]) -> T:
+def first_intact(
+    source: Source, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]
+) -> T:
     """Return the first copy of some data that is intact, and raise ``CheckpointError`` if there is none."""
     problem = ""
     for copy in range(source.copies):

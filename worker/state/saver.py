@@ -1,7 +1,7 @@
 """Writes the latest snapshot as a checkpoint without the script, with one process on each node.
 
-This needs no accelerator, and works with fewer nodes than took the snapshot, as long as they hold a copy of every part.
-The ranks may still be running.
+This needs no accelerator, and works with fewer nodes than took the snapshot, as long as they hold a
+copy of every part. The ranks may still be running.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.staging import pieces_of
 from .verification.checkpoint_record import gather_traces
 
-_RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)  # With `--preload off`, a node may have to import torch first.
+# With `--preload off`, a node may have to import torch first.
+_RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
@@ -53,58 +54,94 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
             master_listen_fd=None if request.listener is None else request.listener.detach(),
         )
         rank = group.nodes.index(request.context.node)
-        dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=_RENDEZVOUS_TIMEOUT)
-    _save_latest_snapshot(request.context, agent, request.attached, after_failure=group.after_failure)
+        dist.init_process_group(
+            "gloo", store=store, rank=rank, world_size=size, timeout=_RENDEZVOUS_TIMEOUT
+        )
+    _save_latest_snapshot(
+        request.context, agent, request.attached, after_failure=group.after_failure
+    )
 
 
 def _save_latest_snapshot(
-    context: AgentContext, agent: socket.socket, attached: agent_channel.Attached, *, after_failure: bool
+    context: AgentContext,
+    agent: socket.socket,
+    attached: agent_channel.Attached,
+    *,
+    after_failure: bool,
 ) -> None:
-    """Write the latest complete snapshot as a checkpoint, unless a checkpoint already has it. This is collective.
+    """Write the latest complete snapshot as a checkpoint, unless a checkpoint already has it.
+
+    This is collective.
 
     Raises:
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
     """
     group = Group()
-    histories = group.all_gather(attached.history, History)  # Some agents may not have received a rollback yet.
-    attached = attached.with_history(max(histories, key=lambda one: one.rollback.generation if one.rollback else 0))
+    # Some agents may not have received a rollback yet.
+    histories = group.all_gather(attached.history, History)
+    attached = attached.with_history(
+        max(histories, key=lambda one: one.rollback.generation if one.rollback else 0)
+    )
     memory = ReplicatedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
-        group, agent, context, attached.event_log, announced=attached.latest_checkpoint, local_ranks=context.nproc
+        group,
+        agent,
+        context,
+        attached.event_log,
+        announced=attached.latest_checkpoint,
+        local_ranks=context.nproc,
     )
     headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
     if memory.has_only_abandoned_copies:
         return
     if not headers:
-        raise CheckpointError("some of its parts are only on nodes that have left or are unresponsive")
+        raise CheckpointError(
+            "some of its parts are only on nodes that have left or are unresponsive"
+        )
     latest = max(headers, key=lambda part: part.snapshot)
-    # The code after a loop may use the variables of its last iteration, so the next run must repeat that iteration.
+    # The code after a loop may use the variables of its last iteration, so the next run must repeat
+    # that iteration.
     headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
     # Unless that is necessary, a checkpoint of the same step suffices.
     repeats_last_step = latest.loop_ended and after_failure
-    outdated = latest if repeats_last_step else msgspec.structs.replace(latest, step=latest.step - 1)
-    # The listing may be stale, and the previous snapshot must not be committed on top of the job's result.
+    outdated = (
+        latest if repeats_last_step else msgspec.structs.replace(latest, step=latest.step - 1)
+    )
+    # The listing may be stale, and the previous snapshot must not be committed on top of the job's
+    # result.
     is_announced = attached.latest_checkpoint == (latest.generation, latest.step)
     has_result = latest.loop_ended and not after_failure and is_announced
     if is_superseded(outdated, checkpoints.latest_position()) or group.maximum([has_result])[0]:
         return
     part, written = _read_first_intact(headers, memory, group, context.node)
-    local = [copy for copy in complete_snapshots(memory.copies)[part.snapshot] if copy.node == context.node]
-    traces = gather_traces(group, {copy.part.rank: memory.read_digests(copy) for copy in local}, part.world_size)
+    local = [
+        copy
+        for copy in complete_snapshots(memory.copies)[part.snapshot]
+        if copy.node == context.node
+    ]
+    traces = gather_traces(
+        group, {copy.part.rank: memory.read_digests(copy) for copy in local}, part.world_size
+    )
     attempt = group.broadcast(secrets.randbits(20), int, source=0)
-    evaluation = None if part.evaluation is None else {metric_of(context.keep_best): part.evaluation}
+    evaluation = (
+        None if part.evaluation is None else {metric_of(context.keep_best): part.evaluation}
+    )
     checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
     if not checkpoints.is_written_within(None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
     if is_superseded(latest, checkpoints.latest_position()):
-        return  # The ranks have saved a later step in the meantime, and a resume uses the last commit.
+        # The ranks have saved a later step in the meantime, and a resume uses the last commit.
+        return
     if not is_unchanged:
         raise CheckpointError(f"the ranks have overwritten the snapshot of step {part.step}")
     if not checkpoints.finish():
         raise CheckpointError(f"the checkpoint of step {part.step} was not written")
     reached = max(copy.last_step for copy in memory.copies if copy.part.snapshot >= part.snapshot)
-    group.report(f"saved the snapshot of step {part.step} as a checkpoint; training had reached step {reached}")
+    group.report(
+        f"saved the snapshot of step {part.step} as a checkpoint; training had reached step "
+        f"{reached}"
+    )
     if any(traces):
         wait([checkpoints.create_record().copy_from(traces)], LISTING_TIMEOUT)
     group.barrier()
@@ -116,7 +153,9 @@ def _read_first_intact(
     """Return a header of the first snapshot that is intact on all nodes, and the parts that this node writes."""
     for part in headers:
         source = memory.source(part.snapshot)
-        writers = assign_writers(copy for copy in memory.copies if copy.part.snapshot == part.snapshot)
+        writers = assign_writers(
+            copy for copy in memory.copies if copy.part.snapshot == part.snapshot
+        )
         ours = [one for one in source.parts if writers[one.rank] == node]
         problem = None
         try:
@@ -131,7 +170,10 @@ def _read_first_intact(
 
 
 def _read_intact(source: Source, part: Part) -> WrittenPart:
-    """Return a copy of a part in which every whole tensor has its checksum. Split tensors are checked on resume."""
+    """Return a copy of a part in which every whole tensor has its checksum.
+
+    Split tensors are checked on resume.
+    """
     description = read_description(source, part.rank)
 
     def is_intact(data: Buffer) -> bool:
@@ -142,4 +184,6 @@ def _read_intact(source: Source, part: Part) -> WrittenPart:
         )
 
     read = functools.partial(source.read, part.rank, 0, part.size)
-    return WrittenPart(part, description, first_intact(source, f"the part of rank {part.rank}", read, is_intact))
+    return WrittenPart(
+        part, description, first_intact(source, f"the part of rank {part.rank}", read, is_intact)
+    )

@@ -1,8 +1,8 @@
 """Decides when the ranks communicate, take a snapshot and write a checkpoint.
 
-To limit overhead, the ranks communicate only at certain steps, called coordination points. At these steps they
-all-reduce their timing measurements, so that every rank calls :func:`plan` with the same arguments and gets the same
-result.
+To limit overhead, the ranks communicate only at certain steps, called coordination points. At these
+steps they all-reduce their timing measurements, so that every rank calls :func:`plan` with the same
+arguments and gets the same result.
 """
 
 from __future__ import annotations
@@ -20,12 +20,17 @@ _MAX_COORDINATION_INTERVAL = 200
 STALL_TIMEOUT = 5.0
 """Seconds for which training waits for storage that completes no file."""
 OUTAGE_TIMEOUT = 300.0
-"""Seconds for which workers that cannot continue without a checkpoint wait for storage that makes no progress."""
+"""Seconds for which workers that cannot continue without a checkpoint wait for storage that makes
+no progress.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Intervals:
-    """The configured intervals between snapshots and between checkpoints. Zero means that an interval is not set."""
+    """The configured intervals between snapshots and between checkpoints.
+
+    Zero means that an interval is not set.
+    """
 
     snapshot_steps: int = 0
     checkpoints: CheckpointSchedule = dataclasses.field(default_factory=CheckpointSchedule)
@@ -33,7 +38,10 @@ class Intervals:
 
 
 class ResizeWindow(enum.IntEnum):
-    """When the open loops allow a change of the world size. The highest value of any rank applies."""
+    """When the open loops allow a change of the world size.
+
+    The highest value of any rank applies.
+    """
 
     ALWAYS = 0
     NOW = 1  # Only between epochs, and an epoch is about to start.
@@ -42,7 +50,10 @@ class ResizeWindow(enum.IntEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurements:
-    """The timings and flags that the ranks all-reduce to decide when to save. Flags are 0 or 1; times are seconds."""
+    """The timings and flags that the ranks all-reduce to decide when to save.
+
+    Flags are 0 or 1; times are seconds.
+    """
 
     step: float
     negated_step: float  # Its maximum is the smallest step of any rank.
@@ -54,34 +65,42 @@ class Measurements:
     digest_seconds: float  # The duration of a digest of the weights.
     since_snapshot: float
     since_checkpoint: float
-    requested_step: float = 0.0  # The minimum step of the latest checkpoint that a user has requested.
+    # The minimum step of the latest checkpoint that a user has requested.
+    requested_step: float = 0.0
     servers_changed: float = 0.0  # The connections to the reduction servers have changed.
     signaled: float = 0.0  # A rank has received SIGTERM directly.
     mismatch: float = 0.0  # A repeated step has given a different result.
-    keeps_snapshot: float = 0.0  # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
-    non_finite_loss: float = 0.0  # A rank has logged such a loss, so the state is checked before the next snapshot.
+    # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
+    keeps_snapshot: float = 0.0
+    # A rank has logged such a loss, so the state is checked before the next snapshot.
+    non_finite_loss: float = 0.0
     loss_priority: float = 0.0  # See `LossWatcher.priority`.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
     not_evaluated: float = 0.0  # A rank has not.
-    saver_running: float = 0.0  # The agents are writing the latest snapshot, because a stop could not wait for a step.
+    # The agents are writing the latest snapshot, because a stop could not wait for a step.
+    saver_running: float = 0.0
     saver_succeeded: float = 0.0  # They have done so.
     has_accelerator: float = 0.0
     accumulating: float = 0.0  # A rank has gradients that its optimizer has not applied yet.
-    suspect_gradients: float = 0.0  # These gradients are not finite, and the next optimizer step may apply them.
+    # These gradients are not finite, and the next optimizer step may apply them.
+    suspect_gradients: float = 0.0
     update_step: float = 0.0  # The step in which an optimizer last stepped.
     update_interval: float = 1.0  # The highest number of steps between two steps of one optimizer.
     negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
     resize_window: float = ResizeWindow.ALWAYS
     resize_deferred: float = 0.0  # A resize is waiting for the end of the epoch.
-    may_resize: float = 0.0  # The job has a range of nodes or a declared global batch, and keeps snapshots in memory.
-    incomplete_update: float = 0.0  # The state is not saved, because a resize has broken, or would break, its update.
+    # The job has a range of nodes or a declared global batch, and keeps snapshots in memory.
+    may_resize: float = 0.0
+    # The state is not saved, because a resize has broken, or would break, its update.
+    incomplete_update: float = 0.0
 
 
 @dataclasses.dataclass(slots=True)
 class StepTimer:
     """Estimates the duration of a step while the host may run ahead of the device.
 
-    A measurement counts only the steps that were both launched and completed within it, so it is never too short.
+    A measurement counts only the steps that were both launched and completed within it, so it is
+    never too short.
     """
 
     start_step: int  # The number of steps that had been launched at `start_time`.
@@ -110,7 +129,10 @@ class Plan:
     stop: bool
     next_coordination: int  # The step of the next coordination point.
     digest_interval: int
-    """Steps between two hashes of the weights. All ranks hash after the same steps, so that the delays overlap."""
+    """Steps between two hashes of the weights.
+
+    All ranks hash after the same steps, so that the delays overlap.
+    """
 
 
 class Wait(enum.Enum):
@@ -118,7 +140,8 @@ class Wait(enum.Enum):
 
     BRIEFLY = enum.auto()  # The next checkpoint can be postponed.
     UNTIL_STALLED = enum.auto()  # The checkpoints can be completed in the background.
-    THROUGH_OUTAGE = enum.auto()  # The ranks are about to exit, or have no memory for another checkpoint.
+    # The ranks are about to exit, or have no memory for another checkpoint.
+    THROUGH_OUTAGE = enum.auto()
 
 
 def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> bool:
@@ -147,19 +170,25 @@ def allows_deferred_resize(measured: Measurements) -> bool:
 def superseded(values: Sequence[float | None], goal: str) -> list[int]:
     """Return the positions of the queued checkpoints that give up their memory for a new snapshot.
 
-    The oldest one stays, because slow storage would otherwise never complete any. So does the best one.
+    The oldest one stays, because slow storage would otherwise never complete any. So does the best
+    one.
 
     Args:
-        values: Each checkpoint's value of the metric of ``--keep-best``, if it has one, starting with the oldest.
+        values: Each checkpoint's value of the metric of ``--keep-best``, if it has one, starting
+            with the oldest.
         goal: The value of ``--keep-best``.
     """
     sign = -1 if goal.startswith("max:") else 1
-    ranked = [(sign * value, position) for position, value in enumerate(values) if value is not None]
+    ranked = [
+        (sign * value, position) for position, value in enumerate(values) if value is not None
+    ]
     best = min(ranked)[1] if ranked else None
     return [position for position in range(1, len(values)) if position != best]
 
 
-def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int) -> Plan:
+def plan(
+    intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int
+) -> Plan:
     """Decide whether the ranks take a snapshot, write a checkpoint or stop now, and when they next communicate.
 
     ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
@@ -169,16 +198,26 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
         return Plan(
-            snapshot=False, checkpoint=False, stop=False, next_coordination=step + 1, digest_interval=digest_interval
+            snapshot=False,
+            checkpoint=False,
+            stop=False,
+            next_coordination=step + 1,
+            digest_interval=digest_interval,
         )
     is_due = intervals.checkpoints.is_due(
-        step, checkpoint_step, measured.since_checkpoint, requested_step=int(measured.requested_step)
+        step,
+        checkpoint_step,
+        measured.since_checkpoint,
+        requested_step=int(measured.requested_step),
     )
     checkpoint = is_due and not measured.writing
     if not intervals.in_memory:
         snapshot = False
     elif intervals.snapshot_steps:
-        snapshot = passed_multiple(step, snapshot_step, intervals.snapshot_steps) or not measured.snapshot_seconds
+        snapshot = (
+            passed_multiple(step, snapshot_step, intervals.snapshot_steps)
+            or not measured.snapshot_seconds
+        )
     else:
         snapshot = measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
     gap = min(max(1, int(_COORDINATION_SECONDS / step_seconds)), _MAX_COORDINATION_INTERVAL)
@@ -193,7 +232,8 @@ def plan(intervals: Intervals, measured: Measurements, *, snapshot_step: int, ch
     if stop:
         agents_can_save = intervals.in_memory and not measured.evaluated
         snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
-        # Two checkpoints would delay each other. The agents save the new snapshot next, if there is time.
+        # Two checkpoints would delay each other. The agents save the new snapshot next, if there is
+        # time.
         is_left_to_agents = measured.saver_running and agents_can_save
         checkpoint = snapshot and not is_left_to_agents
     return Plan(snapshot or checkpoint, checkpoint, stop, step + gap, digest_interval)

@@ -48,9 +48,12 @@ Found = FromSnapshot | FromCheckpoint | FromFinishedTraining
 
 
 class StateSearch:
-    """Tries the snapshots and checkpoints of a run in their order of precedence. The public methods are collective.
+    """Tries the snapshots and checkpoints of a run in their order of precedence.
 
-    ``announced`` is the generation and the step of the run's latest checkpoint in the event log, if there is one.
+    The public methods are collective.
+
+    ``announced`` is the generation and the step of the run's latest checkpoint in the event log, if
+    there is one.
     """
 
     def __init__(
@@ -85,7 +88,10 @@ class StateSearch:
         return None if found is None else found[1]
 
     def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> Found | None:
-        """Return the state of the current training, if it has one. The options are those of :func:`choose`."""
+        """Return the state of the current training, if it has one.
+
+        The options are those of :func:`choose`.
+        """
         read = functools.partial(self._read, items)
         found = self._find_snapshot(read, fixed_interval=fixed_interval, is_rollback=is_rollback)
         return found or self._find_checkpoint(read)
@@ -95,33 +101,56 @@ class StateSearch:
         if found is None and self._announced_checkpoint is not None:
             # The mount point of a file system that is not mounted looks like an empty directory.
             raise CheckpointError(
-                f"this run has saved step {self._announced_checkpoint[1]}, but {self._context.checkpoint_dir} does not "
-                "contain any of its checkpoints",
-                hint="check that the directory is mounted on all nodes, or add --resume never to start at step 0",
+                f"this run has saved step {self._announced_checkpoint[1]}, but "
+                f"{self._context.checkpoint_dir} does not contain any of its checkpoints",
+                hint=(
+                    "check that the directory is mounted on all nodes, or add --resume never to "
+                    "start at step 0"
+                ),
             )
         if found is None:
             return None
         manifest, saved = found
         if saved.header.training > self._trainings.number:
             return FromFinishedTraining(self._trainings.skip(saved.header, read))
-        return FromCheckpoint(saved, manifest.directory) if saved.header.training == self._trainings.number else None
+        return (
+            FromCheckpoint(saved, manifest.directory)
+            if saved.header.training == self._trainings.number
+            else None
+        )
 
-    def _find_snapshot(self, read: _Read, *, fixed_interval: bool, is_rollback: bool) -> Found | None:
+    def _find_snapshot(
+        self, read: _Read, *, fixed_interval: bool, is_rollback: bool
+    ) -> Found | None:
         """Read the first intact snapshot that takes precedence over the checkpoints."""
         if not (complete := complete_snapshots(self._memory.copies)):
             return None
-        preferred = choose(complete, self._group.size, fixed_interval=fixed_interval, is_rollback=is_rollback)
+        preferred = choose(
+            complete, self._group.size, fixed_interval=fixed_interval, is_rollback=is_rollback
+        )
         headers = [copies[0].part for copies in complete.values()]
-        for part in restore_order(headers, self._checkpoints.latest_position(), preferred=preferred):
+        for part in restore_order(
+            headers, self._checkpoints.latest_position(), preferred=preferred
+        ):
             if part.training > self._trainings.number:
                 try:
                     return FromFinishedTraining(self._trainings.skip(part, read))
-                except CheckpointError as error:  # The ranks may have failed before they could commit it.
-                    self._group.report(f"warning: skipped the snapshot of step {part.step}: {error}")
+                except CheckpointError as error:
+                    # The ranks may have failed before they could commit it.
+                    self._group.report(
+                        f"warning: skipped the snapshot of step {part.step}: {error}"
+                    )
             if part.training != self._trainings.number:
                 continue
-            if part.is_result and part.planned and part.previous in complete and not self._is_saved(part.step):
-                continue  # A Trainer that resumed after its last step would not write the final checkpoint again.
+            if (
+                part.is_result
+                and part.planned
+                and part.previous in complete
+                and not self._is_saved(part.step)
+            ):
+                # A Trainer that resumed after its last step would not write the final checkpoint
+                # again.
+                continue
             if (found := self._from_memory(complete[part.snapshot], read)) is not None:
                 return found
         return None
@@ -145,7 +174,9 @@ class StateSearch:
 
     def _from_memory(self, copies: list[Copy], read: _Read) -> FromSnapshot | None:
         """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy of what it needs."""
-        part, saved, problem = copies[0].part, None, None
+        part = copies[0].part
+        saved = None
+        problem = None
         try:
             saved = read(self._memory.source(part.snapshot))
         except CheckpointError as error:

@@ -1,4 +1,7 @@
-"""Recognizes a restarted script that has omitted its finished trainings. See docs/design/trainings.md."""
+"""Recognizes a restarted script that has omitted its finished trainings.
+
+See docs/design/trainings.md.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ class TrainingLabels:
 
     def __init__(self) -> None:
         self._digests: dict[str, int] = {}
-        self._unstable: set[str] = set()  # The names whose values depend on the attempt, such as a time or a job ID.
+        # The names whose values depend on the attempt, such as a time or a job ID.
+        self._unstable: set[str] = set()
 
     def start(self, values: Mapping[str, object]) -> None:
         """Record the values with which the script starts a training, before any of them is restored."""
@@ -24,22 +28,31 @@ class TrainingLabels:
     def discard_changed(self, values: Mapping[str, object]) -> None:
         """Discard the values that the training or a restore has changed."""
         current = _digests(values)
-        self._digests = {name: digest for name, digest in self._digests.items() if current.get(name) == digest}
+        self._digests = {
+            name: digest for name, digest in self._digests.items() if current.get(name) == digest
+        }
 
     def to_save(self) -> dict[str, int]:
         """Return the digest of each label, by name."""
-        stable = ((name, digest) for name, digest in self._digests.items() if name not in self._unstable)
+        stable = (
+            (name, digest) for name, digest in self._digests.items() if name not in self._unstable
+        )
         return dict(itertools.islice(stable, _MAX_LABELS))
 
     def compare(self, *, expected: Mapping[str, int], later: Mapping[str, int]) -> str | None:
         """Return the name of a label that has its value of a ``later`` training instead of the ``expected`` one.
 
-        Any other difference proves nothing, because a script need not be seeded. Such a value is no longer saved.
+        Any other difference proves nothing, because a script need not be seeded. Such a value is no
+        longer saved.
         """
-        differing = [name for name, digest in self._digests.items() if expected.get(name, digest) != digest]
+        differing = [
+            name for name, digest in self._digests.items() if expected.get(name, digest) != digest
+        ]
         self._unstable.update(differing)
         return next((name for name in differing if later.get(name) == self._digests[name]), None)
 
 
 def _digests(values: Mapping[str, object]) -> dict[str, int]:
-    return {name: of_value(value) for name, value in values.items() if type(value) in (int, float, str)}
+    return {
+        name: of_value(value) for name, value in values.items() if type(value) in (int, float, str)
+    }

@@ -1,4 +1,6 @@
-"""Numbers the trainings of a script, and keeps track of their final states. See docs/design/trainings.md.
+"""Numbers the trainings of a script, and keeps track of their final states.
+
+See docs/design/trainings.md.
 
 A *training* is an outermost ``state.loop()``, or one call of a Trainer.
 """
@@ -26,7 +28,9 @@ from .snapshots.parts import Part
 from .snapshots.store import memory_budget
 from .training_labels import TrainingLabels
 
-_EPOCH_REMEDY = "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
+_EPOCH_REMEDY = (
+    "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
+)
 
 
 class RankState(NamedTuple):
@@ -42,7 +46,10 @@ def fits_in_memory(size: int) -> bool:
 
 
 def copy_to_host(state: RankState) -> RankState:
-    """Return a copy that refers to none of the script's tensors. Raises ``MemoryError`` if it would not fit."""
+    """Return a copy that refers to none of the script's tensors.
+
+    Raises ``MemoryError`` if it would not fit.
+    """
     size = sum(tensor.nbytes for tensor in state.captured.tensors)
     if not fits_in_memory(size):
         raise MemoryError(f"a copy needs {size >> 20} MiB of host memory for each rank")
@@ -53,7 +60,9 @@ def copy_to_host(state: RankState) -> RankState:
             whole = staging.Piece(tensor=0, start=0, size=tensor.nbytes, offset=0)
             staging.copy([tensor], [whole], copy.view(-1).view(torch.uint8).numpy())
         copies.append(copy)
-    return RankState(dataclasses.replace(state.captured, tensors=copies, indices={}), state.position)
+    return RankState(
+        dataclasses.replace(state.captured, tensors=copies, indices={}), state.position
+    )
 
 
 def label_candidates(items: Items) -> dict[str, object]:
@@ -65,9 +74,11 @@ class Trainings:
     """The trainings that this process has started.
 
     Attributes:
-        earlier: The directory of each earlier training's final checkpoint, or None for one that has none.
+        earlier: The directory of each earlier training's final checkpoint, or None for one that has
+            none.
         final_checkpoint: That directory for the current training, once it is known.
-        is_skipped: Whether the current training had finished, and a later one had started, before the restart.
+        is_skipped: Whether the current training had finished, and a later one had started, before
+            the restart.
         labels: The values that identify the current training.
     """
 
@@ -91,10 +102,15 @@ class Trainings:
         try:
             self._held = copy()
         except Exception as error:  # noqa: BLE001 - The script may be failing, and its own error must be reported.
-            self._copy_error = f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
+            self._copy_error = (
+                f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
+            )
 
     def take_held(self) -> RankState | None:
-        """Return the final state that still needs a checkpoint, if all ranks have it. This is collective."""
+        """Return the final state that still needs a checkpoint, if all ranks have it.
+
+        This is collective.
+        """
         held = self._held
         self._held = None
         if self.final_checkpoint is not None:
@@ -103,18 +119,24 @@ class Trainings:
             return held
         cause = self._group.first(self._copy_error, str) or "it has ended with an exception"
         self._group.report(
-            f"warning: the final state of training {self.number} was not saved, so the following trainings cannot "
-            f"resume after a failure: {cause}"
+            f"warning: the final state of training {self.number} was not saved, so the following "
+            f"trainings cannot resume after a failure: {cause}"
         )
         return None
 
     def start_next(self, limit: int) -> None:
-        """Continue with the next training. Raises ``UsageError`` if ``limit`` trainings have already run."""
+        """Continue with the next training.
+
+        Raises ``UsageError`` if ``limit`` trainings have already run.
+        """
         if self.number >= limit:
             raise UsageError(
-                f"the script starts more than {limit} trainings (outermost loops or calls of a Trainer), and each of "
-                "them keeps a checkpoint; no state was lost",
-                hint=f"{_EPOCH_REMEDY} in a new run; to continue this run, pass a higher max_trainings to State",
+                f"the script starts more than {limit} trainings (outermost loops or calls of a "
+                "Trainer), and each of them keeps a checkpoint; no state was lost",
+                hint=(
+                    f"{_EPOCH_REMEDY} in a new run; to continue this run, pass a higher "
+                    "max_trainings to State"
+                ),
             )
         if self.number == 1 and not self.is_skipped:
             self._explain(limit)
@@ -124,11 +146,14 @@ class Trainings:
         self._copy_error = None
 
     def skip(self, later: Part, read: Callable[[Source], SavedState]) -> SavedState:
-        """Return the final state of the current training, given a state of a ``later`` one. This is collective.
+        """Return the final state of the current training, given a state of a ``later`` one.
+
+        This is collective.
 
         Raises:
             CheckpointError: On all ranks, if any rank cannot read it.
-            StateError: On all ranks, if the script has started the later training instead of the current one.
+            StateError: On all ranks, if the script has started the later training instead of the
+                current one.
         """
         directory = later.final_checkpoints[self.number - 1]
         saved = None
@@ -145,19 +170,21 @@ class Trainings:
             if saved is not None:
                 saved.close()
             raise CheckpointError(
-                f"the final state of training {self.number} is unavailable, so the script cannot return to training "
-                f"{later.training}: {problem}",
-                hint="restore that checkpoint, or delete the later ones with `reknit checkpoints rm` to repeat "
-                "their steps, or start a new run with --resume never",
+                f"the final state of training {self.number} is unavailable, so the script cannot "
+                f"return to training {later.training}: {problem}",
+                hint=(
+                    "restore that checkpoint, or delete the later ones with `reknit checkpoints "
+                    "rm` to repeat their steps, or start a new run with --resume never"
+                ),
             )
         assert saved is not None
         self._check_labels(saved.header, later)
         self.final_checkpoint = directory
         self.is_skipped = True
         self._group.report(
-            f"skipping training {self.number}, and restoring its final state from checkpoint {directory}; undeclared "
-            "variables that it assigns are not set; if the script has omitted that training itself, a different "
-            "training now receives this state"
+            f"skipping training {self.number}, and restoring its final state from checkpoint "
+            f"{directory}; undeclared variables that it assigns are not set; if the script has "
+            "omitted that training itself, a different training now receives this state"
         )
         return saved
 
@@ -165,21 +192,26 @@ class Trainings:
         name = self.labels.compare(expected=expected.labels, later=later.labels)
         if name := self._group.broadcast(name, str | None, source=0):
             raise StateError(
-                f"the script starts training {self.number} with the value of {name} that training {later.training} "
-                "had before the restart, so it would receive the state of another training; no state was lost",
-                hint="remove the code that omits finished trainings, because reknit skips them; or start a new run "
-                "with --resume never, which repeats the interrupted training",
+                f"the script starts training {self.number} with the value of {name} that training "
+                f"{later.training} had before the restart, so it would receive the state of "
+                "another training; no state was lost",
+                hint=(
+                    "remove the code that omits finished trainings, because reknit skips them; "
+                    "or start a new run with --resume never, which repeats the interrupted "
+                    "training"
+                ),
             )
 
     def _explain(self, limit: int) -> None:
         self._group.report(
-            "a second training starts; a restart skips each finished training and restores only its declared state, "
-            f"from a checkpoint that is kept; a script can run at most {limit} trainings (max_trainings); "
-            f"{_EPOCH_REMEDY}"
+            "a second training starts; a restart skips each finished training and restores only "
+            "its declared state, from a checkpoint that is kept; a script can run at most "
+            f"{limit} trainings (max_trainings); {_EPOCH_REMEDY}"
         )
         self._group.report(
-            "after a restart, the script must not omit a finished training, for example because its output exists; "
-            "to let reknit check that, declare a value that identifies each training, as in State(fold=fold, ...)"
+            "after a restart, the script must not omit a finished training, for example because "
+            "its output exists; to let reknit check that, declare a value that identifies each "
+            "training, as in State(fold=fold, ...)"
         )
         if self._context.init_from:
             self._group.report("--init-from applies only to the first training")

@@ -18,7 +18,8 @@ class Case:
     """A disturbance, the job that it applies to, and what reknit must achieve.
 
     Attributes:
-        is_timed: Whether the result depends on the speed of a restart. Such cases run last, two at a time.
+        is_timed: Whether the result depends on the speed of a restart. Such cases run last, two at
+            a time.
     """
 
     name: str
@@ -217,7 +218,12 @@ _CASES = (
         "state-quota",
         "The state directories exceed their quota for 30 s.",
         _FAULTY_STATE,
-        partial(faults.state_fault, fault=lambda storage: storage.fill(errno.EDQUOT), nodes=[0, 1], seconds=30),
+        partial(
+            faults.state_fault,
+            fault=lambda storage: storage.fill(errno.EDQUOT),
+            nodes=[0, 1],
+            seconds=30,
+        ),
         _KEEPS_TRAINING,
     ),
     Case(

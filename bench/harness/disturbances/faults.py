@@ -1,4 +1,7 @@
-"""The disturbances. Each coroutine disturbs one job, verifies the effect, and returns when the disturbance is over."""
+"""The disturbances.
+
+Each coroutine disturbs one job, verifies the effect, and returns when the disturbance is over.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,12 @@ from support.faulty_file_system import FaultyFileSystem
 GRACE_SECONDS = 30
 """The time between SIGTERM and SIGKILL, which is the default of Slurm, Kubernetes and `--grace`."""
 
-# These are selectors of tc's u32 filter. Unlike netem and iptables, it is available nearly everywhere.
+# These are selectors of tc's u32 filter. Unlike netem and iptables, it is available nearly
+# everywhere.
 _ALL_PACKETS = "protocol all u32 match u32 0 0"
 _UDP_PACKETS = "protocol ip u32 match ip protocol 17 0xff"
-_EVERY_EIGHTH_PACKET = "protocol ip u32 match u16 1 7 at 4"  # The IP identification counts a connection's packets.
+# The IP identification counts a connection's packets.
+_EVERY_EIGHTH_PACKET = "protocol ip u32 match u16 1 7 at 4"
 
 StorageFault = Callable[[FaultyFileSystem], None]
 
@@ -69,7 +74,9 @@ async def link_down(job: DisturbedJob, seconds: float) -> None:
 
 async def reset_control_connections(job: DisturbedJob) -> None:
     """Reset the last node's connections to the rendezvous endpoint, as a firewall that loses its state does."""
-    reset = run(*job.machines[-1].host.prefix, "ss", "--kill", "-Htn", f"dport = :{RENDEZVOUS_PORT}")
+    reset = run(
+        *job.machines[-1].host.prefix, "ss", "--kill", "-Htn", f"dport = :{RENDEZVOUS_PORT}"
+    )
     _verify(bool(reset.strip()), "no connection was reset")
 
 
@@ -119,7 +126,9 @@ async def data_outage(job: DisturbedJob, seconds: float) -> None:
         await _expect_stall(job, seconds)
 
 
-async def checkpoint_fault(job: DisturbedJob, fault: StorageFault, seconds: float, *, kill: bool = False) -> None:
+async def checkpoint_fault(
+    job: DisturbedJob, fault: StorageFault, seconds: float, *, kill: bool = False
+) -> None:
     """Apply a fault to the checkpoint directory, and optionally kill a rank."""
     storage = job.checkpoint_storage
     fault(storage)
@@ -139,14 +148,19 @@ async def hanging_commit(job: DisturbedJob, seconds: float) -> None:
     storage.heal()
 
 
-async def state_fault(job: DisturbedJob, fault: StorageFault, nodes: Sequence[int], seconds: float) -> None:
+async def state_fault(
+    job: DisturbedJob, fault: StorageFault, nodes: Sequence[int], seconds: float
+) -> None:
     """Apply a fault to the state directories of some nodes."""
     for node in nodes:
         fault(job.state_storage[node])
     await asyncio.sleep(seconds)
     for node in nodes:
         if isinstance(job, ReknitJob):  # torchrun has no state directory.
-            _verify(job.state_storage[node].affected_operations() > 0, "the job did not use its state directory")
+            _verify(
+                job.state_storage[node].affected_operations() > 0,
+                "the job did not use its state directory",
+            )
         job.state_storage[node].heal()
 
 
@@ -244,7 +258,10 @@ async def _preempt(job: DisturbedJob) -> None:
     await holds_within(GRACE_SECONDS, has_exited)
     for machine in job.machines:
         machine.kill()
-    await wait_for("all processes to exit", lambda: has_exited() and not any(node.pids() for node in job.machines))
+    await wait_for(
+        "all processes to exit",
+        lambda: has_exited() and not any(node.pids() for node in job.machines),
+    )
 
 
 def _send(pids: Collection[int], number: signal.Signals) -> None:
@@ -282,19 +299,34 @@ def _triggered(job: DisturbedJob, name: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _dropping(job: DisturbedJob, nodes: Sequence[int], selector: str) -> Iterator[Callable[[], int]]:
-    """Drop the selected packets at the receiving ends of the nodes' links. Yields a function that counts them."""
+def _dropping(
+    job: DisturbedJob, nodes: Sequence[int], selector: str
+) -> Iterator[Callable[[], int]]:
+    """Drop the selected packets at the receiving ends of the nodes' links.
+
+    Yields a function that counts them.
+    """
     hosts = [job.machines[node].host for node in nodes]
     ends = [((), host.port) for host in hosts] + [(host.prefix, "eth0") for host in hosts]
 
     def tc(command: str) -> str:
-        return "".join(run(*prefix, "tc", *command.format(device).split()) for prefix, device in ends)
+        return "".join(
+            run(*prefix, "tc", *command.format(device).split()) for prefix, device in ends
+        )
 
     def dropped() -> int:
-        return sum(map(int, re.findall(r"Sent \d+ bytes (\d+) pkt", tc("-statistics filter show dev {} ingress"))))
+        return sum(
+            map(
+                int,
+                re.findall(
+                    r"Sent \d+ bytes (\d+) pkt", tc("-statistics filter show dev {} ingress")
+                ),
+            )
+        )
 
     tc("qdisc add dev {} ingress")
-    # The loopback device discards a frame for another address, and some kernels lack the action `drop`.
+    # The loopback device discards a frame for another address, and some kernels lack the action
+    # `drop`.
     tc(f"filter add dev {{}} ingress {selector} action mirred egress redirect dev lo")
     try:
         yield dropped

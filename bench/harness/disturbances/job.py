@@ -40,8 +40,10 @@ class Setup:
         min_nodes: The smallest size of an elastic job, or None for a fixed size.
         absent_nodes: How many of the nodes are never started.
         flags: Further flags of torchrun.
-        faulty_checkpoints: Whether the checkpoint directory can fail. reknit then saves as often as torchrun's script.
-        faulty_state: Whether each node's state directory can fail. Otherwise, it is on the machine's disk.
+        faulty_checkpoints: Whether the checkpoint directory can fail. reknit then saves as often as
+            torchrun's script.
+        faulty_state: Whether each node's state directory can fail. Otherwise, it is on the
+            machine's disk.
         ballast_bytes: The size of an extra tensor in the training state.
     """
 
@@ -68,7 +70,8 @@ class DisturbedJob(abc.ABC):
     """A job that is observed only through its script's step log, its checkpoints and its exit codes.
 
     Attributes:
-        machines: The nodes. The first one is the rendezvous endpoint, and so has the broker or torchrun's store.
+        machines: The nodes. The first one is the rendezvous endpoint, and so has the broker or
+            torchrun's store.
         consoles: The process that reads each node's output.
         checkpoint_storage: The checkpoint directory, with `Setup.faulty_checkpoints`.
         state_storage: The state directory of each node, with `Setup.faulty_state`.
@@ -98,11 +101,14 @@ class DisturbedJob(abc.ABC):
             self.checkpoint_storage = self._mount(self._checkpoint_dir)
             self._checkpoint_files = self.checkpoint_storage.backing
         if setup.faulty_state:
-            self.state_storage = [self._mount(machine.disk.path / "home") for machine in self.machines]
+            self.state_storage = [
+                self._mount(machine.disk.path / "home") for machine in self.machines
+            ]
 
     def _add_machine(self) -> None:
         host = self.cluster.hosts.add()
-        name = "node" + host.address.rpartition(".")[2].zfill(3)  # Both launchers order the ranks by host name.
+        # Both launchers order the ranks by host name.
+        name = "node" + host.address.rpartition(".")[2].zfill(3)
         self.cluster.name_server.register(name, host.address)
         machine = Machine(self.cluster.tracker, self.directory, "node", name, host)
         self._cleanup.callback(machine.disk.unmount)
@@ -117,16 +123,35 @@ class DisturbedJob(abc.ABC):
         """Start the launcher on each node."""
         setup = self.setup
         sizes = str(setup.nodes) if setup.min_nodes is None else f"{setup.min_nodes}:{setup.nodes}"
-        arguments = [f"--nnodes={sizes}", "--nproc-per-node=1", "--rdzv-backend=c10d", f"--rdzv-id={NAME}"]
+        arguments = [
+            f"--nnodes={sizes}",
+            "--nproc-per-node=1",
+            "--rdzv-backend=c10d",
+            f"--rdzv-id={NAME}",
+        ]
         arguments += [f"--rdzv-endpoint={self.machines[0].name}:{RENDEZVOUS_PORT}", *setup.flags]
-        arguments += [str(SCRIPTS / "disturbed.py"), str(self.directory), f"--ballast-bytes={setup.ballast_bytes}"]
+        arguments += [
+            str(SCRIPTS / "disturbed.py"),
+            str(self.directory),
+            f"--ballast-bytes={setup.ballast_bytes}",
+        ]
         for machine in self.machines:
-            # The temporary directory must not fill up with the state directory, and must be short enough for sockets.
+            # The temporary directory must not fill up with the state directory, and must be short
+            # enough for sockets.
             temporary = self.cluster.directory / machine.name
             temporary.mkdir(exist_ok=True)
             self._start_console(machine, temporary / "console")
             boot = f'hostname {machine.name} && exec "$@" > "$TMPDIR/console" 2>&1'
-            machine.command = [*self._wrap, "unshare", "--uts", "sh", "-c", boot, "sh", *self._command(arguments)]
+            machine.command = [
+                *self._wrap,
+                "unshare",
+                "--uts",
+                "sh",
+                "-c",
+                boot,
+                "sh",
+                *self._command(arguments),
+            ]
             machine.env = {
                 "GLOO_SOCKET_IFNAME": "eth0",
                 "OMP_NUM_THREADS": "1",
@@ -189,7 +214,11 @@ class DisturbedJob(abc.ABC):
 
     def started_checkpoints(self) -> set[str]:
         """Return the names of the complete and incomplete checkpoints."""
-        return {path.stem for pattern in ("step-*", f"{NAME}/step-*") for path in self._checkpoint_files.glob(pattern)}
+        return {
+            path.stem
+            for pattern in ("step-*", f"{NAME}/step-*")
+            for path in self._checkpoint_files.glob(pattern)
+        }
 
     @abc.abstractmethod
     def saved_steps(self) -> int:
@@ -207,15 +236,20 @@ class ReknitJob(DisturbedJob):
 
     async def warm_up(self) -> None:
         def has_standbys() -> bool:
-            return all(b"ready for fast restarts" in machine.log.read_bytes() for machine in self.machines)
+            return all(
+                b"ready for fast restarts" in machine.log.read_bytes() for machine in self.machines
+            )
 
         await super().warm_up()
-        # Standbys make an outage harder to outlast. They have a low priority, so a busy machine may not finish them.
+        # Standbys make an outage harder to outlast. They have a low priority, so a busy machine may
+        # not finish them.
         await holds_within(_STANDBY_TIMEOUT, has_standbys)
 
     def saved_steps(self) -> int:
         listed = list_manifests(self._checkpoint_files, NAME)
-        return max((entry.manifest.step for entry in listed if entry.manifest is not None), default=0)
+        return max(
+            (entry.manifest.step for entry in listed if entry.manifest is not None), default=0
+        )
 
     def _command(self, arguments: list[str]) -> list[str]:
         flags = [f"--job={NAME}", f"--checkpoint-dir={self._checkpoint_dir}"]
@@ -230,9 +264,23 @@ class TorchrunJob(DisturbedJob):
     launcher = "torchrun"
 
     def saved_steps(self) -> int:
-        return max((int(file.stem.removeprefix("step-")) for file in self._checkpoint_files.glob("*.pt")), default=0)
+        return max(
+            (int(file.stem.removeprefix("step-")) for file in self._checkpoint_files.glob("*.pt")),
+            default=0,
+        )
 
     def _command(self, arguments: list[str]) -> list[str]:
         # With the default of a shared store, half of torchrun's restarts over gloo hang.
-        torchrun = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", sys.executable, "-m", "torch.distributed.run"]
-        return [*torchrun, *arguments, f"--save-to={self._checkpoint_dir}", f"--save-every={SAVE_EVERY_STEPS}"]
+        torchrun = [
+            "env",
+            "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1",
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+        ]
+        return [
+            *torchrun,
+            *arguments,
+            f"--save-to={self._checkpoint_dir}",
+            f"--save-every={SAVE_EVERY_STEPS}",
+        ]

@@ -37,8 +37,13 @@ class NameServer(asyncio.DatagramProtocol):
     async def start(self, directory: Path) -> None:
         """Listen on the bridge, and become the resolver of this mount namespace, which must be a private one."""
         loop = asyncio.get_running_loop()
-        self._transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(HERE, 53))
-        for name, text in {"resolv.conf": f"nameserver {HERE}\n", "nsswitch.conf": "hosts: files dns\n"}.items():
+        self._transport, _ = await loop.create_datagram_endpoint(
+            lambda: self, local_addr=(HERE, 53)
+        )
+        for name, text in {
+            "resolv.conf": f"nameserver {HERE}\n",
+            "nsswitch.conf": "hosts: files dns\n",
+        }.items():
             (directory / name).write_text(text)
             run("mount", "--bind", directory / name, f"/etc/{name}")
 
@@ -53,7 +58,9 @@ class NameServer(asyncio.DatagramProtocol):
         delay = self.delays.get(address, 0.0)
         if delay:
             self.delayed[address] += 1
-        asyncio.get_running_loop().call_later(delay, self._transport.sendto, self._reply(query), client)
+        asyncio.get_running_loop().call_later(
+            delay, self._transport.sendto, self._reply(query), client
+        )
 
     def _reply(self, query: bytes) -> bytes:
         name_end = query.index(0, _HEADER_SIZE) + 1
@@ -61,7 +68,10 @@ class NameServer(asyncio.DatagramProtocol):
         (record_type,) = struct.unpack_from("!H", query, name_end)
         answers = []
         if data := self._records.get(name, {}).get(record_type):
-            answers.append(struct.pack("!HHHIH", _NAME_OF_QUESTION, record_type, _CLASS_IN, 0, len(data)) + data)
+            answers.append(
+                struct.pack("!HHHIH", _NAME_OF_QUESTION, record_type, _CLASS_IN, 0, len(data))
+                + data
+            )
         flags = _REPLY_FLAGS if name in self._records else _REPLY_FLAGS | _NAME_ERROR
         header = query[:2] + struct.pack("!5H", flags, 1, len(answers), 0, 0)
         question = name + struct.pack("!HH", record_type, _CLASS_IN)

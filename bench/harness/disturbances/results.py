@@ -1,4 +1,7 @@
-"""The outcome of a disturbance, the verdict on it, and its presentation. This module performs no I/O."""
+"""The outcome of a disturbance, the verdict on it, and its presentation.
+
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,12 @@ class Outcome:
 
     Attributes:
         survived: Whether the job was training at the end of the observation.
-        restarts: How many times the ranks formed a new process group, including attempts that completed no step.
-        steps_lost: The completed steps that were rolled back. If the job did not survive, this includes the steps after
-            its latest checkpoint.
-        pause_seconds: The longest time from one step until the next, or None if training did not resume.
+        restarts: How many times the ranks formed a new process group, including attempts that
+            completed no step.
+        steps_lost: The completed steps that were rolled back. If the job did not survive, this
+            includes the steps after its latest checkpoint.
+        pause_seconds: The longest time from one step until the next, or None if training did not
+            resume.
         trained_meanwhile: Whether the job completed a step in the last seconds of the disturbance.
         exited: Whether so many launchers had exited that the job could never train again.
         exit_codes: The exit code of each node's launcher, or None for one that was still running.
@@ -35,12 +40,17 @@ class Outcome:
     @property
     def is_unharmed(self) -> bool:
         """Whether all processes of the job are still the original ones, and are training."""
-        return self.survived and self.restarts == 0 and all(code is None for code in self.exit_codes)
+        return (
+            self.survived and self.restarts == 0 and all(code is None for code in self.exit_codes)
+        )
 
 
 @dataclass(frozen=True)
 class Row:
-    """The result of one case. An outcome is None if the job did not start or the disturbance had no effect."""
+    """The result of one case.
+
+    An outcome is None if the job did not start or the disturbance had no effect.
+    """
 
     case: str
     reknit: Outcome | None
@@ -52,8 +62,10 @@ class Target:
     """What a case requires of reknit.
 
     Attributes:
-        matches_torchrun: reknit must do no worse than torchrun. This applies below the timeout for unresponsive nodes.
-        survives: The job must survive, even if torchrun's does not. If false, it must exit with an error instead.
+        matches_torchrun: reknit must do no worse than torchrun. This applies below the timeout for
+            unresponsive nodes.
+        survives: The job must survive, even if torchrun's does not. If false, it must exit with an
+            error instead.
         trains_meanwhile: Training must not wait for the end of the disturbance.
         keeps_all_steps: The job must lose no step, even if torchrun's does.
     """
@@ -109,7 +121,8 @@ def markdown_table(rows: Sequence[Row], descriptions: Mapping[str, str]) -> str:
     """Format the rows for the documentation, given the description of each case by name."""
     lines = ["| Case | Disturbance | reknit | torchrun |", "|---|---|---|---|"]
     lines += [
-        f"| `{row.case}` | {descriptions[row.case]} | {describe(row.reknit)} | {describe(row.torchrun)} |"
+        f"| `{row.case}` | {descriptions[row.case]} | {describe(row.reknit)} | "
+        f"{describe(row.torchrun)} |"
         for row in rows
     ]
     return "\n".join(lines)

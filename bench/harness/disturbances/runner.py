@@ -1,7 +1,7 @@
 """Applies the cases to jobs of both launchers, and observes the outcomes.
 
-Starting a job takes far more CPU time than training does. Several pairs of jobs therefore run concurrently, and a job
-that a case has left unharmed also serves the next case with the same setup.
+Starting a job takes far more CPU time than training does. Several pairs of jobs therefore run
+concurrently, and a job that a case has left unharmed also serves the next case with the same setup.
 """
 
 from __future__ import annotations
@@ -13,14 +13,23 @@ from collections.abc import Sequence
 
 from harness.disturbances.cases import Case
 from harness.disturbances.faults import NoEffect
-from harness.disturbances.job import SAVE_EVERY_STEPS, Cluster, DisturbedJob, ReknitJob, Setup, TorchrunJob
+from harness.disturbances.job import (
+    SAVE_EVERY_STEPS,
+    Cluster,
+    DisturbedJob,
+    ReknitJob,
+    Setup,
+    TorchrunJob,
+)
 from harness.disturbances.results import Outcome, Row, describe, misses, steps_rolled_back
 from harness.job import NotInTime
 from harness.soak.commands import Timeline, holds_within, wait_for
 from support.faulty_file_system import FuseUnavailable
 
 _OBSERVATION_AFTER_START = 75.0
-"""This outlasts a timeout of 60 s, such as reknit's for a node or torchrun's for its store, that is never canceled."""
+"""This outlasts a timeout of 60 s, such as reknit's for a node or torchrun's for its store, that is
+never canceled.
+"""
 _OBSERVATION_AFTER_END = 20.0
 _RECOVERY_TIMEOUT = 150.0
 """Seconds after the end of a disturbance at which a job that does not train counts as hanging."""
@@ -29,7 +38,9 @@ _RECENT_SECONDS = 5.0
 _CONCURRENT_STARTS = 2
 _TIMED_AT_ONCE = 2
 _MAX_SERIES = 4
-"""Longer series of cases with the same setup are split, so that no single series determines the total duration."""
+"""Longer series of cases with the same setup are split, so that no single series determines the
+total duration.
+"""
 
 _Jobs = dict[type[DisturbedJob], DisturbedJob]
 
@@ -43,10 +54,13 @@ async def observe(job: DisturbedJob, case: Case) -> Outcome:
     ended = time.monotonic()
     trained_meanwhile = job.has_trained_within(_RECENT_SECONDS)
 
-    await holds_within(max(started + _OBSERVATION_AFTER_START - ended, _OBSERVATION_AFTER_END), job.has_ended)
+    await holds_within(
+        max(started + _OBSERVATION_AFTER_START - ended, _OBSERVATION_AFTER_END), job.has_ended
+    )
     goal = len(job.steps()) + _STEPS_TO_SURVIVE
     await holds_within(
-        ended + _RECOVERY_TIMEOUT - time.monotonic(), lambda: len(job.steps()) >= goal or job.has_ended()
+        ended + _RECOVERY_TIMEOUT - time.monotonic(),
+        lambda: len(job.steps()) >= goal or job.has_ended(),
     )
     survived = len(job.steps()) >= goal and not job.has_ended()
 
@@ -54,7 +68,9 @@ async def observe(job: DisturbedJob, case: Case) -> Outcome:
     steps = [record.step for record in records]
     pause = None
     if survived:
-        pause = round(max(after.time - before.time for before, after in itertools.pairwise(records)), 1)
+        pause = round(
+            max(after.time - before.time for before, after in itertools.pairwise(records)), 1
+        )
     else:
         steps.append(job.saved_steps())  # A new submission would start with this step.
     return Outcome(
@@ -107,7 +123,8 @@ class Runner:
                 self._rows[case.name] = row
                 verdict = "FAILED" if misses(row, case.target) else "ok"
                 self._timeline.log(
-                    f"{case.name}: {verdict} (reknit: {describe(row.reknit)}; torchrun: {describe(row.torchrun)})"
+                    f"{case.name}: {verdict} (reknit: {describe(row.reknit)}; torchrun: "
+                    f"{describe(row.torchrun)})"
                 )
         finally:
             for job in jobs.values():
@@ -122,7 +139,9 @@ class Runner:
                 await self._start(jobs[kind])
             if not case.setup.absent_nodes:
                 await _wait_for_middle_of_interval(jobs[kind])
-            self._timeline.log(f"{case.name}: disturbing the job in {jobs[kind].directory}", show=False)
+            self._timeline.log(
+                f"{case.name}: disturbing the job in {jobs[kind].directory}", show=False
+            )
             outcome = await observe(jobs[kind], case)
         except (NoEffect, NotInTime, FuseUnavailable, OSError) as error:
             self._timeline.log(f"{case.name}: failed to measure {kind.launcher}: {error}")
@@ -142,7 +161,8 @@ class Runner:
 
 async def _wait_for_middle_of_interval(job: DisturbedJob) -> None:
     """Wait until a failure would cost torchrun's script the average number of steps, so that luck decides nothing."""
-    earliest = max(job.steps()[-1].step, SAVE_EVERY_STEPS)  # A return to step 0 must cost more than that.
+    # A return to step 0 must cost more than that.
+    earliest = max(job.steps()[-1].step, SAVE_EVERY_STEPS)
     middle = earliest + (SAVE_EVERY_STEPS // 2 - 1 - earliest) % SAVE_EVERY_STEPS
     await wait_for(f"step {middle}", lambda: job.steps()[-1].step >= middle)
 
@@ -152,5 +172,9 @@ def _into_series(cases: Sequence[Case]) -> list[list[Case]]:
     by_setup: dict[Setup, list[Case]] = {}
     for case in cases:
         by_setup.setdefault(case.setup, []).append(case)
-    series = [group[i : i + _MAX_SERIES] for group in by_setup.values() for i in range(0, len(group), _MAX_SERIES)]
+    series = [
+        group[i : i + _MAX_SERIES]
+        for group in by_setup.values()
+        for i in range(0, len(group), _MAX_SERIES)
+    ]
     return sorted(series, key=len, reverse=True)

@@ -1,7 +1,8 @@
 """The costs of writing and committing a checkpoint of the synthetic model.
 
-Every rank runs the real `Checkpoints` in turn, in a real directory. Only the transport of the collectives is replaced,
-and the chunks are sparse files of their real size. The CPU time of either version thus excludes the tensor data.
+Every rank runs the real `Checkpoints` in turn, in a real directory. Only the transport of the
+collectives is replaced, and the chunks are sparse files of their real size. The CPU time of either
+version thus excludes the tensor data.
 """
 
 from __future__ import annotations
@@ -64,14 +65,19 @@ class _Incomplete(Exception):
 
 
 class _Rank(Group):
-    """A rank that runs alone. Each rank runs once to contribute to the all-gather, and then again to complete it."""
+    """A rank that runs alone.
+
+    Each rank runs once to contribute to the all-gather, and then again to complete it.
+    """
 
     def __init__(self, rank: int, size: int, values: dict[int, object]) -> None:
         self.rank = rank
         self.size = size
         self.received_bytes = 0
         self._values = values
-        self._messages = [msgpack_codec.encode(value) for value in values.values()] if rank == 0 else []
+        self._messages = (
+            [msgpack_codec.encode(value) for value in values.values()] if rank == 0 else []
+        )
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         self.received_bytes += 8 * len(values)
@@ -113,7 +119,9 @@ def _written_parts(ranks: int, layers: int) -> list[WrittenPart]:
     """Return a part for each rank. All have the sizes of rank 0, which has the largest shards."""
     header = model.part(0, ranks, layers)[0]
     description = model.description(0, ranks, layers)
-    untouched = np.frombuffer(mmap.mmap(-1, header.size, mmap.MAP_PRIVATE, mmap.PROT_READ), np.uint8)
+    untouched = np.frombuffer(
+        mmap.mmap(-1, header.size, mmap.MAP_PRIVATE, mmap.PROT_READ), np.uint8
+    )
     headers = [replace(header, rank=rank) for rank in range(ranks)]
     headers[0] = replace(header, losses=LossHistory(window=(math.pi,) * WINDOW))
     return [WrittenPart(part, description, untouched) for part in headers]
@@ -140,7 +148,9 @@ def _commit(group: _Rank, agent: socket.socket, context: RunContext, part: Writt
     files = sum(len(names) for _, _, names in os.walk(path))
     result = Commit(group.received_bytes + read, seconds, files, (path / MANIFEST).stat().st_size)
     for step in range(context.checkpoint_keep):
-        earlier = replace(read_manifest(path), step=step, number=step + 1, checkpoint=f"{context.run}-g1n{step}")
+        earlier = replace(
+            read_manifest(path), step=step, number=step + 1, checkpoint=f"{context.run}-g1n{step}"
+        )
         path.with_name(earlier.directory).mkdir(exist_ok=True)
         write_manifest(path.with_name(earlier.directory), earlier)
     (path / MANIFEST).unlink()
@@ -159,12 +169,18 @@ def save(ranks: int, layers: int = model.LAYERS, rounds: int = _ROUNDS) -> Commi
         mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="8"),
         mock.patch.object(writer, "write_chunk", _write_sparse),
     ):
-        context = RunContext(endpoint=Endpoint(url=""), job="job", run="run", node="n", checkpoint_dir=directory)
+        context = RunContext(
+            endpoint=Endpoint(url=""), job="job", run="run", node="n", checkpoint_dir=directory
+        )
         for rank in (*range(ranks), *range(1, ranks)):
             with _joining_threads(), contextlib.suppress(_Incomplete):
                 Checkpoints(_Rank(rank, ranks, values), agent, context).start([parts[rank]])
-        _, *commits = (_commit(_Rank(0, ranks, values), agent, context, parts[0]) for _ in range(1 + rounds))
-    return dataclasses.replace(commits[-1], cpu_seconds=statistics.median(one.cpu_seconds for one in commits))
+        _, *commits = (
+            _commit(_Rank(0, ranks, values), agent, context, parts[0]) for _ in range(1 + rounds)
+        )
+    return dataclasses.replace(
+        commits[-1], cpu_seconds=statistics.median(one.cpu_seconds for one in commits)
+    )
 
 
 def _compare_with_baseline(seconds: float) -> Cost:
@@ -173,7 +189,10 @@ def _compare_with_baseline(seconds: float) -> Cost:
         try:
             source = stack.enter_context(checked_out(repository, BASELINE))
         except (OSError, subprocess.CalledProcessError):
-            problem = f"Missing baselines for the CPU time of a commit (use a full Git clone, which has {BASELINE})"
+            problem = (
+                "Missing baselines for the CPU time of a commit (use a full Git clone, which has "
+                f"{BASELINE})"
+            )
             return Cost(problem, value=1, target=0)
         parts = [model.part(rank, RANKS) for rank in range(RANKS)]
         output = subprocess.check_output(
@@ -181,7 +200,10 @@ def _compare_with_baseline(seconds: float) -> Cost:
             input=msgpack_codec.encode(parts),
             env=os.environ | {"PYTHONPATH": str(source / "src")},
         )
-    name = f"Rank 0's CPU seconds for a commit at {RANKS} ranks (the target is a fiftieth of version 0.3.0's)"
+    name = (
+        f"Rank 0's CPU seconds for a commit at {RANKS} ranks (the target is a fiftieth of version "
+        "0.3.0's)"
+    )
     return Cost(name, seconds, float(output) / 50)
 
 
@@ -196,7 +218,19 @@ def measure() -> list[Cost]:
         Cost(metadata, usual.metadata_bytes / RANKS, 2000),
         Cost(f"{metadata}, with four times as many tensors", deeper.metadata_bytes / RANKS, 2000),
         _compare_with_baseline(usual.cpu_seconds),
-        Cost(f"Rank 0's CPU time per rank at {MORE_RANKS} ranks relative to {RANKS} (1 is linear)", growth, 1.5),
-        Cost(f"Files per rank in a checkpoint on a file system at {RANKS} ranks", usual.files / RANKS, 4),
-        Cost(f"Bytes per rank in the manifest on a file system at {RANKS} ranks", usual.manifest_bytes / RANKS, 200),
+        Cost(
+            f"Rank 0's CPU time per rank at {MORE_RANKS} ranks relative to {RANKS} (1 is linear)",
+            growth,
+            1.5,
+        ),
+        Cost(
+            f"Files per rank in a checkpoint on a file system at {RANKS} ranks",
+            usual.files / RANKS,
+            4,
+        ),
+        Cost(
+            f"Bytes per rank in the manifest on a file system at {RANKS} ranks",
+            usual.manifest_bytes / RANKS,
+            200,
+        ),
     ]

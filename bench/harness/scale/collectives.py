@@ -1,7 +1,8 @@
 """The data that the ranks exchange for reknit, and the time of the functions that each rank runs over all ranks.
 
-Real processes run the real collectives over gloo at two world sizes, and the results are extrapolated linearly.
-The bytes are those of all tensors that a rank passes to `torch.distributed`. An all-reduce transfers them about twice.
+Real processes run the real collectives over gloo at two world sizes, and the results are
+extrapolated linearly. The bytes are those of all tensors that a rank passes to `torch.distributed`.
+An all-reduce transfers them about twice.
 """
 
 from __future__ import annotations
@@ -36,7 +37,14 @@ from reknit.worker.state.numerics.guard import NumericalGuard
 from reknit.worker.state.snapshots import header, sharing
 from reknit.worker.state.snapshots.contents import agree_on_holders
 from reknit.worker.state.snapshots.file import SnapshotFile
-from reknit.worker.state.snapshots.parts import Copy, Part, StepDigests, assign_writers, complete_snapshots, locate
+from reknit.worker.state.snapshots.parts import (
+    Copy,
+    Part,
+    StepDigests,
+    assign_writers,
+    complete_snapshots,
+    locate,
+)
 from reknit.worker.state.snapshots.placement import Node, place_replicas
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.verification.resume_check import ResumeCheck
@@ -83,7 +91,9 @@ def _buckets(rank: int, shards: int, step: int) -> list[sharing.Bucket]:
     # Sharding over all ranks must give the tensor sizes, and thus the buckets, of the large job.
     described = model.description(rank % shards, RANKS if shards > _RANKS_PER_NODE else shards)
     tensors = [replace(one, checksum=values.getrandbits(64)) for one in described.tensors]
-    return sharing.make_buckets([*tensors, StoredTensor("generator", "uint8", (5056,), "cpu", 5056, rank + step)])
+    return sharing.make_buckets(
+        [*tensors, StoredTensor("generator", "uint8", (5056,), "cpu", 5056, rank + step)]
+    )
 
 
 def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
@@ -96,10 +106,17 @@ def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
         slices = tuple(replace(one, segment=values.getrandbits(64)) for one in part.slices)
         for number in header.FILE_NUMBERS:
             file = SnapshotFile(memfd.create("snapshot"))
-            varied = replace(part, description_digest=values.getrandbits(64), seconds_since_previous=values.random())
+            varied = replace(
+                part,
+                description_digest=values.getrandbits(64),
+                seconds_since_previous=values.random(),
+            )
             file.seal(replace(varied, snapshot=(1, number), slices=slices))
             for step in range(_RECORDED_STEPS if index < _RANKS_PER_NODE else 0):
-                file.record(part.step + step, StepDigests(*(values.getrandbits(64) for _ in StepDigests._fields)))
+                file.record(
+                    part.step + step,
+                    StepDigests(*(values.getrandbits(64) for _ in StepDigests._fields)),
+                )
             files[header.file_name(1, rank, number)] = file
     return files
 
@@ -111,12 +128,20 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
     group = Group()
     agent, _agent_end = socket.socketpair()
-    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node=f"gpu-node-{node:04}", snapshot_memory=2**20)
+    context = RunContext(
+        endpoint=Endpoint(url=""),
+        job="j",
+        run="r",
+        node=f"gpu-node-{node:04}",
+        snapshot_memory=2**20,
+    )
     files = _snapshot_files(node, size) if local_rank == 0 else {}
     paths = {name: f"/proc/self/fd/{file.descriptor}" for name, file in files.items()}
     attached = Attached(2, paths, f"10.100.100.{node}:40000", 0, 0.0)
     items = Items({"model": DistributedDataParallel(torch.nn.Linear(2, 2))})
-    guard = NumericalGuard(group, agent, attached, confirm_reads=lambda: None, before_rollback=lambda: None)
+    guard = NumericalGuard(
+        group, agent, attached, confirm_reads=lambda: None, before_rollback=lambda: None
+    )
     guard.start_training(items)
     meter = _Meter()
 
@@ -126,15 +151,22 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
     for layout, shards in {"FSDP": size, "HSDP": _RANKS_PER_NODE, "DDP": 1}.items():
         holders: dict[int, sharing.Holders] = {}
         for step, (which, target) in enumerate([("the first", 6_000_000), ("each further", 8000)]):
-            with meter.counting(f"to check, divide and place {which} snapshot with {layout}", target=target):
+            with meter.counting(
+                f"to check, divide and place {which} snapshot with {layout}", target=target
+            ):
                 guard.read({})
                 guard.judge(step)
-                holders = agree_on_holders(_buckets(rank, shards, step), holders, group, number=step)
+                holders = agree_on_holders(
+                    _buckets(rank, shards, step), holders, group, number=step
+                )
                 assert memory.prepare(shards * 10**7 + step * rank, leaving=False)
             assert {one.size for one in holders.values()} == {1, size // shards}
     with meter.counting("to agree on an error of 1 kB", target=2000):
         group.first("e" * 1000 if rank else None, str)
-    with meter.counting("for the verdict on a resume", target=100_000), contextlib.redirect_stderr(io.StringIO()):
+    with (
+        meter.counting("for the verdict on a resume", target=100_000),
+        contextlib.redirect_stderr(io.StringIO()),
+    ):
         ResumeCheck(items, group, agent, attached, context).conclude()
     group.barrier()
     return meter.counts
@@ -144,7 +176,9 @@ def _count_bytes(size: int) -> _Counts:
     """Return the highest count of any rank."""
     context = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory() as directory, ProcessPoolExecutor(size, context) as pool:
-        ranks = list(pool.map(functools.partial(_run_rank_or_exit, f"{directory}/store", size), range(size)))
+        ranks = list(
+            pool.map(functools.partial(_run_rank_or_exit, f"{directory}/store", size), range(size))
+        )
     return {cost: max(counts[cost] for counts in ranks) for cost in ranks[0]}
 
 
@@ -157,36 +191,57 @@ def _run_rank_or_exit(store: str, size: int, rank: int) -> _Counts:
 
 
 def _decisions(size: int) -> dict[str, Callable[[], object]]:
-    """Return the pure functions whose input has all ranks. Each node has one rank, which is the worst case."""
-    nodes = [Node(f"n{rank}", 1, 100, ("", "a" if rank % 4 else "b", ""), rank % 3 == 0) for rank in range(size)]
+    """Return the pure functions whose input has all ranks.
+
+    Each node has one rank, which is the worst case.
+    """
+    nodes = [
+        Node(f"n{rank}", 1, 100, ("", "a" if rank % 4 else "b", ""), rank % 3 == 0)
+        for rank in range(size)
+    ]
     template, _ = model.part(0, size, layers=1)
     parts: list[Part] = [replace(template, rank=rank) for rank in range(size)]
-    copies = [Copy(part=part, name="", node=f"n{part.rank}", address="", last_step=0) for part in parts]
+    copies = [
+        Copy(part=part, name="", node=f"n{part.rank}", address="", last_step=0) for part in parts
+    ]
     buckets = _buckets(0, 1, 0)
     keys = [[bucket.key for bucket in buckets]] * size
     return {
         "place replicas in unequal zones while nodes leave": lambda: place_replicas(nodes),
         "find the ranks with identical tensors": lambda: sharing.find_holders(buckets, keys, 0),
-        "select and locate a snapshot": lambda: (complete_snapshots(copies), assign_writers(copies), locate(parts)),
+        "select and locate a snapshot": lambda: (
+            complete_snapshots(copies),
+            assign_writers(copies),
+            locate(parts),
+        ),
     }
 
 
 def _seconds_per_rank(size: int) -> dict[str, float]:
     return {
-        name: min(timeit.repeat(decide, timer=time.process_time, repeat=5, number=RANKS // size)) / RANKS
+        name: min(timeit.repeat(decide, timer=time.process_time, repeat=5, number=RANKS // size))
+        / RANKS
         for name, decide in _decisions(size).items()
     }
 
 
 def measure() -> list[Cost]:
     """Return the costs of this topic."""
-    torch.compiler.reset()  # This imports the compiler, which DDP would otherwise import in each rank.
+    # This imports the compiler, which DDP would otherwise import in each rank.
+    torch.compiler.reset()
     costs = []
     small, large = map(_count_bytes, _SIZES)
     for (name, target), count in large.items():
         per_rank = max(0, count - small[name, target]) / (_SIZES[1] - _SIZES[0])
         value = round(count + per_rank * (RANKS - _SIZES[1]))
-        costs.append(Cost(f"Bytes that one of {RANKS:,} ranks exchanges {name}", value, target, extrapolated=True))
+        costs.append(
+            Cost(
+                f"Bytes that one of {RANKS:,} ranks exchanges {name}",
+                value,
+                target,
+                extrapolated=True,
+            )
+        )
     before = _seconds_per_rank(RANKS // 8)
     for name, seconds in _seconds_per_rank(RANKS).items():
         cost = f"CPU time per rank to {name}, at {RANKS:,} ranks relative to {RANKS // 8}"

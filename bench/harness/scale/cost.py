@@ -39,4 +39,7 @@ class Cost:
     def __str__(self) -> str:
         verdict = "met" if self.met else "MISSED"
         method = "extrapolated" if self.extrapolated else "measured"
-        return f"{verdict:6} {self.cost}: {round(self.value, 4):,} ({method}; target {round(self.target, 4):,})"
+        return (
+            f"{verdict:6} {self.cost}: {round(self.value, 4):,} ({method}; target "
+            f"{round(self.target, 4):,})"
+        )

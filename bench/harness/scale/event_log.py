@@ -1,10 +1,12 @@
 """Measures how the start of each service and of a joining node depends on the age of a job.
 
-The processes and the broker are real, and the job's history is synthetic. A start costs the CPU time of the process
-and of the broker until the process is ready. In ring mode, the month is extrapolated: the event log is complete, but
-the sample ledger has only 12,000 of its 2.6 million records. A process that read them all would still miss its target.
+The processes and the broker are real, and the job's history is synthetic. A start costs the CPU
+time of the process and of the broker until the process is ready. In ring mode, the month is
+extrapolated: the event log is complete, but the sample ledger has only 12,000 of its 2.6 million
+records. A process that read them all would still miss its target.
 
-The monitor replays the whole log after it is ready. That cost grows with the job's age, and has its own rows.
+The monitor replays the whole log after it is ready. That cost grows with the job's age, and has its
+own rows.
 """
 
 from __future__ import annotations
@@ -21,7 +23,16 @@ import psutil
 
 from harness.offspring import ProcessTracker
 from harness.scale.cost import Cost
-from harness.scale.long_run import HOUR, JOB, MONTH, RANKS_PER_NODE, RUN, LongRun, UnsyncedBroker, store
+from harness.scale.long_run import (
+    HOUR,
+    JOB,
+    MONTH,
+    RANKS_PER_NODE,
+    RUN,
+    LongRun,
+    UnsyncedBroker,
+    store,
+)
 from reknit import events as ev
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
@@ -52,11 +63,17 @@ def measure(nodes: int = NODES) -> list[Cost]:
         hour = _measure_starts(mode, nodes, HOUR)
         month = _measure_starts(mode, nodes, MONTH)
         history = hour.pop(_HISTORY) * MONTH / HOUR if mode == "ring" else month.pop(_HISTORY)
-        cost = f"Background replay of a month by the monitor ({mode} mode, {nodes * RANKS_PER_NODE} ranks), CPU seconds"
+        cost = (
+            f"Background replay of a month by the monitor ({mode} mode, {nodes * RANKS_PER_NODE} "
+            "ranks), CPU seconds"
+        )
         costs.append(Cost(cost, history, _HISTORY_TARGET[mode], extrapolated=mode == "ring"))
         for name, seconds in month.items():
             subject = f"{name} ({mode} mode, {nodes * RANKS_PER_NODE} ranks)"
-            print(f"{subject}: {hour[name]:.2f} s after an hour, {seconds:.2f} s after a month", file=sys.stderr)
+            print(
+                f"{subject}: {hour[name]:.2f} s after an hour, {seconds:.2f} s after a month",
+                file=sys.stderr,
+            )
             cost = f"Start of {subject} after a month, relative to its CPU time after an hour"
             costs.append(Cost(cost, seconds / hour[name], 2.0, extrapolated=mode == "ring"))
     return costs
@@ -67,7 +84,9 @@ def _measure_starts(mode: ev.Mode, nodes: int, seconds: int) -> dict[str, float]
         broker = UnsyncedBroker(Path(directory) / "broker", die_with_parent=True, ping_interval=60)
         broker.start()
         try:
-            return asyncio.run(_Starts(Path(directory), broker, processes).measure(mode, nodes, seconds))
+            return asyncio.run(
+                _Starts(Path(directory), broker, processes).measure(mode, nodes, seconds)
+            )
         except TimeoutError as error:
             error.add_note((Path(directory) / "output").read_text()[-4000:])
             raise
@@ -80,7 +99,8 @@ async def _wait_for_service(bus: Bus, name: str, **expected: bool) -> None:
     async with asyncio.timeout(_TIMEOUT):
         while any(reply.get(key) != value for key, value in expected.items()):
             await asyncio.sleep(_POLL_INTERVAL)
-            with contextlib.suppress(ControlPlaneUnreachable):  # The previous instance may have had the request.
+            # The previous instance may have had the request.
+            with contextlib.suppress(ControlPlaneUnreachable):
                 reply |= json.loads(await bus.ask(name, "ping") or b"{}")
     if reply["errors"]:
         raise RuntimeError(f"the {name} service failed to process {reply['errors']} events")
@@ -111,10 +131,14 @@ class _Starts:
             starts = await self._join(bus, spec, run.nodes)
         async with contextlib.AsyncExitStack() as connections:
             bus = await self._connect(connections)
-            if seconds == (HOUR if mode == "ring" else MONTH):  # The ledger of a month is incomplete.
+            # The ledger of a month is incomplete.
+            if seconds == (HOUR if mode == "ring" else MONTH):
                 starts[_HISTORY] = await self._load_history(bus)
-            for name in reversed(SERVICES):  # The membership service is last, because it removes the absent nodes.
-                starts[f"the {name} service"] = min([await self._start_service(bus, name) for _ in range(2)])
+            # The membership service is last, because it removes the absent nodes.
+            for name in reversed(SERVICES):
+                starts[f"the {name} service"] = min(
+                    [await self._start_service(bus, name) for _ in range(2)]
+                )
         return starts
 
     async def _connect(self, connections: contextlib.AsyncExitStack) -> Bus:
@@ -156,12 +180,23 @@ class _Starts:
         await bus.follow(lambda received: events.put_nowait(received.event), from_seq=0)
         (self._directory / spec.script).write_text(_SCRIPT)
         (self._directory / "endpoint.json").write_text(to_env(bus.endpoint))
-        flags = ["--job", JOB, "--node", "new", "--nats", "endpoint.json", "--nnodes", f"1:{spec.max_nodes}"]
+        flags = [
+            "--job",
+            JOB,
+            "--node",
+            "new",
+            "--nats",
+            "endpoint.json",
+            "--nnodes",
+            f"1:{spec.max_nodes}",
+        ]
         flags += ["--nproc-per-node", "1", "--checkpoint-dir", spec.checkpoint_dir]
         flags += ["--ring"] if spec.mode == "ring" else []
 
         before_launcher = self._cpu_seconds()
-        launcher = self._start("reknit.cli", "run", *flags, spec.script, env={"REKNIT_SECRET": "0" * 32})
+        launcher = self._start(
+            "reknit.cli", "run", *flags, spec.script, env={"REKNIT_SECRET": "0" * 32}
+        )
         agent = (await wait_for(ev.AgentJoined)).pid
         starts = {"a joining launcher": self._cpu_seconds(launcher) - before_launcher}
         before_agent = self._cpu_seconds()

@@ -23,7 +23,8 @@ RUN = "r1"
 RANKS_PER_NODE = 8
 _CHECKPOINT_INTERVAL = 300
 _FAILURE_INTERVAL = 8 * HOUR
-_LEDGER_STRIDE = 300  # Before the last hour, only one of this many records is generated, which saves over 1 GB.
+# Before the last hour, only one of this many records is generated, which saves over 1 GB.
+_LEDGER_STRIDE = 300
 _UNACKNOWLEDGED = 200
 
 
@@ -65,20 +66,33 @@ class LongRun:
         step = self._step
         slots = len(self._workers)
         return ev.StepsCommitted(
-            RUN, step, step, self._generation, self._ranges, slots, (step,), loss=1.0, times={20: 1}, seconds=1.0
+            RUN,
+            step,
+            step,
+            self._generation,
+            self._ranges,
+            slots,
+            (step,),
+            loss=1.0,
+            times={20: 1},
+            seconds=1.0,
         )
 
     def _evaluation(self) -> Iterator[ev.Event]:
         name = f"evaluation-{self._step}"
         scores = ev.Scores(("loss",), (0,), (1.0,), (1.0,))
-        part = ev.EvaluationPart(RUN, name, self._step, self._workers[0], self._generation, (scores,))
+        part = ev.EvaluationPart(
+            RUN, name, self._step, self._workers[0], self._generation, (scores,)
+        )
         yield from [part] * len(self._workers)
         yield ev.EvaluationFinished(RUN, name, self._step, self._workers[0], means={"loss": 1.0})
 
     def _checkpoint(self) -> Iterator[ev.Event]:
         name = f"{RUN}-{self._step}.{self._generation}"
         self._kept.append(name)
-        yield ev.CheckpointCommitted(name, self._step, f"{self._spec.checkpoint_dir}/{name}", 1 << 30, 5.0)
+        yield ev.CheckpointCommitted(
+            name, self._step, f"{self._spec.checkpoint_dir}/{name}", 1 << 30, 5.0
+        )
         if len(self._kept) > self._spec.checkpoint_keep:
             yield ev.CheckpointDeleted(self._kept.pop(0))
 
@@ -96,10 +110,14 @@ class LongRun:
             yield ev.WorldChanged(self._generation, RUN, "paused", mode="restart")
             yield ev.LastStepReported(RUN, self._generation - 1, self._step, idle_seconds=0.0)
             yield from (self._exit(member, is_killed=False) for member in self._members.values())
-            yield ev.WorkerFailed(victim.worker, victim.incarnation, "SIGKILL", "", self._step, rank=rank)
+            yield ev.WorkerFailed(
+                victim.worker, victim.incarnation, "SIGKILL", "", self._step, rank=rank
+            )
             self._members.clear()
             yield from self._start_attempt()
-        yield ev.Alert("worker-lost", victim.worker, "cleared", "warning", "replaced", number=number)
+        yield ev.Alert(
+            "worker-lost", victim.worker, "cleared", "warning", "replaced", number=number
+        )
 
     def _exit(self, member: ev.Member, *, is_killed: bool) -> ev.WorkerExited:
         process = (member.worker, member.incarnation, member.node, member.pid)
@@ -116,7 +134,9 @@ class LongRun:
     def _start(self, worker: str) -> ev.WorkerStarted:
         incarnation = self._generation + 1
         address = f"127.0.0.1:{self._workers.index(worker) + 1}"
-        member = ev.Member(worker, incarnation, worker.rpartition("-")[0], pid=incarnation, address=address)
+        member = ev.Member(
+            worker, incarnation, worker.rpartition("-")[0], pid=incarnation, address=address
+        )
         self._members[worker] = member
         return ev.WorkerStarted(worker, incarnation, member.node, member.pid)
 
@@ -124,7 +144,9 @@ class LongRun:
         yield from map(self._start, self._workers)
         members = tuple(self._members.values())
         for node in self.nodes:
-            yield ev.NodeReady(node, RUN, tuple(member for member in members if member.node == node))
+            yield ev.NodeReady(
+                node, RUN, tuple(member for member in members if member.node == node)
+            )
         self._generation += 1
         restarts = self._step // _FAILURE_INTERVAL
         yield ev.WorldChanged(
@@ -145,16 +167,22 @@ class LongRun:
         for worker in workers:
             yield self._start(worker)
             member = self._members[worker]
-            yield ev.WorkerRegistered(worker, member.incarnation, member.node, RUN, member.pid, member.address, terms)
+            yield ev.WorkerRegistered(
+                worker, member.incarnation, member.node, RUN, member.pid, member.address, terms
+            )
             if self._generation:
                 yield ev.WorkerCaughtUp(worker, member.incarnation, self._generation, self._step)
         yield from self._rebuild_ring(added=tuple(workers))
 
-    def _rebuild_ring(self, *, added: tuple[str, ...] = (), removed: tuple[str, ...] = ()) -> Iterator[ev.Event]:
+    def _rebuild_ring(
+        self, *, added: tuple[str, ...] = (), removed: tuple[str, ...] = ()
+    ) -> Iterator[ev.Event]:
         self._generation += 1
         members = tuple(self._members.values())
         slots = len(self._workers)
-        yield ev.WorldChanged(self._generation, RUN, "running", members, added=added, removed=removed)
+        yield ev.WorldChanged(
+            self._generation, RUN, "running", members, added=added, removed=removed
+        )
         yield ev.ShardsPlanned(self._generation, 1, slots, split(slots, list(self._members)))
         for member in members:
             yield ev.RingLinked(member.worker, member.incarnation, self._generation, self._step)
@@ -171,7 +199,10 @@ class UnsyncedBroker(Broker):
 
 
 async def store(endpoint: Endpoint, events: Iterable[ev.Event]) -> None:
-    """Append events to the existing streams. Unlike `Bus.publish`, this does not wait for each acknowledgment."""
+    """Append events to the existing streams.
+
+    Unlike `Bus.publish`, this does not wait for each acknowledgment.
+    """
     client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
     try:
         remaining = iter(events)
@@ -181,10 +212,16 @@ async def store(endpoint: Endpoint, events: Iterable[ev.Event]) -> None:
                 message = encode_event(JOB, event, source="bench", id=None, trace="")
                 del message.headers[MSG_ID]
                 messages += [message for _ in repeats]
-            last_of_stream = {isinstance(event, ev.StepsCommitted): index for index, event in enumerate(batch)}
+            last_of_stream = {
+                isinstance(event, ev.StepsCommitted): index for index, event in enumerate(batch)
+            }
             for index, message in enumerate(messages):
                 if index in last_of_stream.values():
-                    parse_reply(await client.request(message.subject, message.data, 60, headers=message.headers))
+                    parse_reply(
+                        await client.request(
+                            message.subject, message.data, 60, headers=message.headers
+                        )
+                    )
                 else:
                     await client.publish(message.subject, message.data, headers=message.headers)
     finally:

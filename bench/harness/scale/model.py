@@ -1,4 +1,7 @@
-"""The metadata of a Llama with 70 billion parameters that trains with FSDP2 and AdamW. No tensor is allocated."""
+"""The metadata of a Llama with 70 billion parameters that trains with FSDP2 and AdamW.
+
+No tensor is allocated.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,14 @@ from reknit.checkpoint.tensor_layout import aligned
 from reknit.worker.state.snapshots.parts import Part
 
 LAYERS = 80
-_LAYER = [(8192, 8192)] * 2 + [(1024, 8192)] * 2 + [(28672, 8192)] * 2 + [(8192, 28672)] + [(8192,)] * 2
-_PATHS = "model.layers.{}.self_attn.q_proj.weight", "optimizer.state.{}.exp_avg", "optimizer.state.{}.exp_avg_sq"
+_LAYER = (
+    [(8192, 8192)] * 2 + [(1024, 8192)] * 2 + [(28672, 8192)] * 2 + [(8192, 28672)] + [(8192,)] * 2
+)
+_PATHS = (
+    "model.layers.{}.self_attn.q_proj.weight",
+    "optimizer.state.{}.exp_avg",
+    "optimizer.state.{}.exp_avg_sq",
+)
 _LARGE = 2**63  # Hashes take nine bytes in msgpack.
 
 

@@ -44,7 +44,10 @@ class _Proxy(socketserver.ThreadingTCPServer):
 
     def finish_request(self, request: object, _client_address: object) -> None:
         assert isinstance(request, socket.socket)
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._broker_port)) as broker:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(("127.0.0.1", self._broker_port)) as broker,
+        ):
             threading.Thread(target=_forward, args=(request, broker, []), daemon=True).start()
             _forward(broker, request, self.chunk_sizes)
 
@@ -69,7 +72,10 @@ class NoisyJob:
         self._members = self._wait_for_attempt()
 
     def restart(self, *, peers_fail: bool) -> Traffic:
-        """Kill the last rank, and wait for the next attempt. The other ranks either fail too or are stopped."""
+        """Kill the last rank, and wait for the next attempt.
+
+        The other ranks either fail too or are stopped.
+        """
         *peers, victim = self._members
         failing = peers if peers_fail else []
         first_event = len(self._log.received)
@@ -80,17 +86,29 @@ class NoisyJob:
                 os.kill(member.pid, signal.SIGALRM)
             self._wait_for_files("failed", failing)
             os.kill(victim.pid, signal.SIGKILL)
-            wait_for("the exit", lambda: any(one.pid == victim.pid for one in self._log.of(WorkerExited)), _TIMEOUT)
+            wait_for(
+                "the exit",
+                lambda: any(one.pid == victim.pid for one in self._log.of(WorkerExited)),
+                _TIMEOUT,
+            )
         self._members = self._wait_for_attempt()
         events = [received.event for received in self._log.received[first_event:]]
-        assert [event.worker for event in events if isinstance(event, WorkerFailed)] == [victim.worker]
-        assert sum(isinstance(event, WorkerExited) and event.error is not None for event in events) == len(failing)
-        stored = sum(len(encode_event("j", event, source="", id=None, trace="").data) for event in events)
+        assert [event.worker for event in events if isinstance(event, WorkerFailed)] == [
+            victim.worker
+        ]
+        assert sum(
+            isinstance(event, WorkerExited) and event.error is not None for event in events
+        ) == len(failing)
+        stored = sum(
+            len(encode_event("j", event, source="", id=None, trace="").data) for event in events
+        )
         return Traffic(sum(self._proxy.chunk_sizes), stored)
 
     def _wait_for_attempt(self) -> tuple[Member, ...]:
         def new_attempts() -> list[WorldChanged]:
-            return [world for world in self._log.of(WorldChanged) if world.members][self._attempts :]
+            return [world for world in self._log.of(WorldChanged) if world.members][
+                self._attempts :
+            ]
 
         members = wait_for("the next attempt", new_attempts, _TIMEOUT, every=0.1)[0].members
         self._attempts += 1

@@ -23,10 +23,22 @@ def real_nodes() -> list[Cost]:
     growth = (failed.sent / 16) / (small.sent / 4)
     return [
         Cost("Traffic from the broker in a restart of 128 ranks (MB)", stopped.sent / 1e6, 2),
-        Cost("Traffic from the broker in a restart of 128 ranks that all fail (MB)", failed.sent / 1e6, 2),
-        Cost("Traffic per node in a restart of 128 ranks that all fail, relative to 32 ranks", growth, 1.5),
+        Cost(
+            "Traffic from the broker in a restart of 128 ranks that all fail (MB)",
+            failed.sent / 1e6,
+            2,
+        ),
+        Cost(
+            "Traffic per node in a restart of 128 ranks that all fail, relative to 32 ranks",
+            growth,
+            1.5,
+        ),
         Cost("Stored events of a restart of 128 ranks (MB)", stopped.stored / 1e6, 0.15),
-        Cost("Stored events of a restart of 128 ranks that all fail with 4 kB of text (MB)", failed.stored / 1e6, 0.7),
+        Cost(
+            "Stored events of a restart of 128 ranks that all fail with 4 kB of text (MB)",
+            failed.stored / 1e6,
+            0.7,
+        ),
     ]
 
 
@@ -36,14 +48,25 @@ def synthetic_nodes() -> list[Cost]:
     large = SyntheticJob(512)
     large.restart()
     costs = [
-        Cost("Events that the nodes receive in a restart of 4,096 ranks (MB)", large.sent_bytes / 1e6, 100, True),
-        Cost("Largest event at 4,096 ranks, against the payload limit (bytes)", large.largest_event, MAX_PAYLOAD),
+        Cost(
+            "Events that the nodes receive in a restart of 4,096 ranks (MB)",
+            large.sent_bytes / 1e6,
+            100,
+            True,
+        ),
+        Cost(
+            "Largest event at 4,096 ranks, against the payload limit (bytes)",
+            large.largest_event,
+            MAX_PAYLOAD,
+        ),
     ]
     for service, seconds in large.cpu_seconds.items():
         name = f"CPU time of the {service} service"
         growth = (seconds / 512) / (small.cpu_seconds[service] / 64)
         costs.append(Cost(f"{name} for a restart of 4,096 ranks that all fail (s)", seconds, 15))
-        costs.append(Cost(f"{name} per rank in a restart of 4,096 ranks, relative to 512 ranks", growth, 3))
+        costs.append(
+            Cost(f"{name} per rank in a restart of 4,096 ranks, relative to 512 ranks", growth, 3)
+        )
     large.train(_TRAINING_SECONDS)
     for service, seconds in large.cpu_seconds.items():
         name = f"Load of the {service} service from the heartbeats of 4,096 ranks (cores)"

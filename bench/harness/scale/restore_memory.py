@@ -1,7 +1,8 @@
 """The peak resident memory of real ranks that restore a model with FSDP2 and AdamW, as the kernel reports it.
 
-Most weights are frozen. On a CPU, the restored moments would otherwise hide a copy of the weights that is freed before
-they are allocated, whereas a job on GPUs would need host memory for it. No tensor is larger than 256 MiB.
+Most weights are frozen. On a CPU, the restored moments would otherwise hide a copy of the weights
+that is freed before they are allocated, whereas a job on GPUs would need host memory for it. No
+tensor is larger than 256 MiB.
 """
 
 from __future__ import annotations
@@ -90,14 +91,25 @@ def _peak_mib() -> float:
 
 
 def _context(node: str, directory: str = "") -> RunContext:
-    return RunContext(endpoint=Endpoint(url=""), job="j", run="r", node=node, secret=_SECRET, checkpoint_dir=directory)
+    return RunContext(
+        endpoint=Endpoint(url=""),
+        job="j",
+        run="r",
+        node=node,
+        secret=_SECRET,
+        checkpoint_dir=directory,
+    )
 
 
-def _run_rank(work: Callable[[Items, Group], T], store: str, size: int, rank: int, *, sharded: bool) -> T:
+def _run_rank(
+    work: Callable[[Items, Group], T], store: str, size: int, rank: int, *, sharded: bool
+) -> T:
     os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(size), GLOO_SOCKET_IFNAME="lo")
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{store}", _TIMEOUT, rank=rank, world_size=size)
-    layers = [nn.Linear(4096, 64 * mib, bias=False, device="meta") for mib in _TRAINED_MIB + _FROZEN_MIB]
+    layers = [
+        nn.Linear(4096, 64 * mib, bias=False, device="meta") for mib in _TRAINED_MIB + _FROZEN_MIB
+    ]
     model = nn.Sequential(*layers)
     model[len(_TRAINED_MIB) :].requires_grad_(False)
     if sharded:
@@ -105,7 +117,9 @@ def _run_rank(work: Callable[[Items, Group], T], store: str, size: int, rank: in
     model.to_empty(device="cpu")
     for parameter in model.parameters():
         dtensors.local(parameter.detach()).zero_()
-    return work(Items({"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0)}), Group())
+    return work(
+        Items({"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0)}), Group()
+    )
 
 
 def _on_ranks(size: int, work: Callable[[Items, Group], T], *, sharded: bool = True) -> list[T]:
@@ -131,13 +145,23 @@ def _save_ring(path: Path, items: Items, _: Group) -> None:
         data[entry.offset :][: entry.size] = raw(tensor)
     path.mkdir(parents=True)
     (path / "index-w.msgpack").write_bytes(Index(layout=captured.layout).encode())
-    digest = write_chunk(path / "chunk-00000-w.safetensors", data.data, [], lambda _: None, direct=False)
+    digest = write_chunk(
+        path / "chunk-00000-w.safetensors", data.data, [], lambda _: None, direct=False
+    )
     files = [
         StoredFile(INDEX_NUMBER, *hash_file(path / "index-w.msgpack"), "w"),
         StoredFile(0, file_size(len(data)), digest, "w"),
     ]
     draft = draft_manifest(
-        files, checkpoint="c", job="ring", run="r", step=1, generation=1, parent="", workers=1, finite=True
+        files,
+        checkpoint="c",
+        job="ring",
+        run="r",
+        step=1,
+        generation=1,
+        parent="",
+        workers=1,
+        finite=True,
     )
     write_manifest(path, draft)
 
@@ -161,7 +185,9 @@ def _restore(source: Source, items: Items, group: Group, unchecked: Sequence[str
         history = LoadHistory()
         for depth in range(1, _LOOPS + 1):
             restorer = Restorer(items, saved, unchecked, history)
-            restorer.restore(items.values, is_final=depth == _LOOPS, is_true_on_all=group.is_true_on_all)
+            restorer.restore(
+                items.values, is_final=depth == _LOOPS, is_true_on_all=group.is_true_on_all
+            )
         check_restored(items, saved, items.values, group)
 
 
@@ -175,17 +201,28 @@ def _through_host_copy(path: Path, items: Items, group: Group) -> None:
 
 
 def _from_memory(parts: Sequence[Part], files: Sequence[int], items: Items, group: Group) -> None:
-    """Restore on a node that holds only the part of rank 0. A thread serves the other part over TCP."""
+    """Restore on a node that holds only the part of rank 0.
+
+    A thread serves the other part over TCP.
+    """
 
     def serve(connection: socket.socket) -> None:
-        transfer.serve(connection, lambda *_: None, lambda name: os.dup(files[int(name)]), bytes, dict)
+        transfer.serve(
+            connection, lambda *_: None, lambda name: os.dup(files[int(name)]), bytes, dict
+        )
 
     server = SideServer(transfer.PURPOSE, serve)
     listener: Listener = Listener(
         "j", "node1", _SECRET, "127.0.0.1", lambda: server.arrived(listener), share_memory=False
     )
     copies = [
-        Copy(part=part, name=str(part.rank), node=f"node{part.rank}", address=listener.address, last_step=1)
+        Copy(
+            part=part,
+            name=str(part.rank),
+            node=f"node{part.rank}",
+            address=listener.address,
+            last_step=1,
+        )
         for part in parts
     ]
     with contextlib.closing(server), contextlib.closing(listener):
@@ -201,7 +238,9 @@ def _initialize(path: Path, items: Items, group: Group) -> None:
     initialize(items, str(path), weight_files(str(path)).digest(), group.is_true_on_all)
 
 
-def _observe(load: Callable[[Items, Group], None], items: Items, group: Group) -> tuple[float, float]:
+def _observe(
+    load: Callable[[Items, Group], None], items: Items, group: Group
+) -> tuple[float, float]:
     """Return the peak memory in MiB besides the moments, and the bytes read relative to the rank's state."""
     Path("/proc/self/clear_refs").write_text("5")  # Resets the peak to the current size.
     memory_before = _peak_mib()
@@ -210,14 +249,17 @@ def _observe(load: Callable[[Items, Group], None], items: Items, group: Group) -
     temporary = _peak_mib() - memory_before - 2 * sum(_TRAINED_MIB) / group.size
     amplification = (bytes_read() - read_before) / (_STATE_MIB * _MIB / group.size)
     assert len(items.values["optimizer"].state) == len(_TRAINED_MIB)
-    assert all(dtensors.local(parameter).min() == 1 for parameter in items.values["model"].parameters())
+    assert all(
+        dtensors.local(parameter).min() == 1 for parameter in items.values["model"].parameters()
+    )
     group.barrier()
     return temporary, amplification
 
 
 def measure() -> list[Cost]:
     """Return the costs for each source, at the saved world size and after a resize."""
-    torch.compiler.reset()  # This imports the compiler, which the optimizer would otherwise import in each rank.
+    # This imports the compiler, which the optimizer would otherwise import in each rank.
+    torch.compiler.reset()
     files = [memfd.create("snapshot") for _ in range(_RANKS)]
     costs = []
     with tempfile.TemporaryDirectory() as directory:
@@ -237,20 +279,32 @@ def measure() -> list[Cost]:
             "with --init-from": (1, functools.partial(_initialize, path)),
         }
         for name, (size, load) in cases.items():
-            results = _on_ranks(size, functools.partial(_observe, load), sharded=load is not in_ring_mode)
+            results = _on_ranks(
+                size, functools.partial(_observe, load), sharded=load is not in_ring_mode
+            )
             peaks, amplifications = zip(*results, strict=True)
             subject = f"a rank that restores {_STATE_MIB // size:,} MiB {name}"
-            costs.append(Cost(f"MiB of temporary host memory of {subject}", round(max(peaks)), _TARGET_MIB))
+            costs.append(
+                Cost(f"MiB of temporary host memory of {subject}", round(max(peaks)), _TARGET_MIB)
+            )
             if load is from_checkpoint:
                 cost = f"Bytes read by {subject} in {_LOOPS} nested loops, relative to that state"
                 costs.append(Cost(cost, max(amplifications), 2))
-        results = _on_ranks(_RANKS, functools.partial(_observe, functools.partial(_through_host_copy, path)))
+        results = _on_ranks(
+            _RANKS, functools.partial(_observe, functools.partial(_through_host_copy, path))
+        )
         peaks, amplifications = zip(*results, strict=True)
         copy_mib = sum(_TRAINED_MIB + _FROZEN_MIB) // _RANKS
-        cost = f"MiB of temporary host memory for an item of {copy_mib} MiB that cannot be loaded in place"
+        cost = (
+            f"MiB of temporary host memory for an item of {copy_mib} MiB that cannot be loaded in "
+            "place"
+        )
         label = f"Exception to the limit of {_TARGET_MIB} MiB, by one full copy"
         costs.append(Cost(f"{label}: {cost}", round(max(peaks)), copy_mib + _TARGET_MIB))
-        cost = f"Bytes read by a rank with such an item in {_LOOPS} nested loops, relative to its state"
+        cost = (
+            f"Bytes read by a rank with such an item in {_LOOPS} nested loops, relative to its "
+            "state"
+        )
         costs.append(Cost(cost, max(amplifications), 2))
     for file in files:
         os.close(file)

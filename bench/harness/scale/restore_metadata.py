@@ -1,7 +1,8 @@
 """The bytes that the worst rank reads to find its shards of the 70B model, and the size of those shards.
 
-All layers have the same shapes, so a model with one layer identifies the worst rank. That rank then opens a checkpoint
-of the whole model, which lacks only the tensor data, while the kernel counts the bytes that it reads.
+All layers have the same shapes, so a model with one layer identifies the worst rank. That rank then
+opens a checkpoint of the whole model, which lacks only the tensor data, while the kernel counts the
+bytes that it reads.
 """
 
 from __future__ import annotations
@@ -58,12 +59,17 @@ class Mesh:
     def grid(self, rank: int, tensor_dim: int) -> ShardGrid:
         first = rank - rank % self.shards
         ranks = np.arange(first, first + self.shards).reshape(self.fsdp, -1).T.flatten()
-        return ShardGrid(((tensor_dim, self.tensor_parallel), (0, self.fsdp)), tuple(ranks.tolist()))
+        return ShardGrid(
+            ((tensor_dim, self.tensor_parallel), (0, self.fsdp)), tuple(ranks.tolist())
+        )
 
     def block(self, rank: int, stored: StoredTensor) -> Block:
         fsdp_rank, tensor_rank = divmod(rank % self.shards, self.tensor_parallel)
         block = Block.whole(stored.global_shape)
-        for dim, count, index in (_tensor_dim(stored), self.tensor_parallel, tensor_rank), (0, self.fsdp, fsdp_rank):
+        for dim, count, index in (
+            (_tensor_dim(stored), self.tensor_parallel, tensor_rank),
+            (0, self.fsdp, fsdp_rank),
+        ):
             length = -(-block.shape[dim] // count)
             block = block.narrow(dim, index * length, length)
         return block
@@ -77,12 +83,18 @@ _RESIZES = {
 
 
 def _tensor_dim(stored: StoredTensor) -> int:
-    """Return the dimension that tensor parallelism divides. Only the down projection has more than 8,192 columns."""
+    """Return the dimension that tensor parallelism divides.
+
+    Only the down projection has more than 8,192 columns.
+    """
     return int(stored.global_shape[-1] > 8192)
 
 
 def _part(mesh: Mesh, rank: int, layers: int) -> tuple[Part, bytes]:
-    """Return a rank's header and metadata. The checksums are random, so that they do not compress."""
+    """Return a rank's header and metadata.
+
+    The checksums are random, so that they do not compress.
+    """
     header, _ = model.part(rank, _SAVED_RANKS, layers=0)
     described = model.description(0, 1, layers)
     values = random.Random(rank % mesh.shards)
@@ -92,22 +104,39 @@ def _part(mesh: Mesh, rank: int, layers: int) -> tuple[Part, bytes]:
     offset = 0
     for stored in described.tensors:
         block = mesh.block(rank, stored)
-        shard = replace(stored, shape=block.shape, global_offset=block.offset, size=4 * block.numel, offset=offset)
+        shard = replace(
+            stored,
+            shape=block.shape,
+            global_offset=block.offset,
+            size=4 * block.numel,
+            offset=offset,
+        )
         template = templates[_tensor_dim(stored)]
-        tensors.append(replace(shard, checksum=values.getrandbits(64), segment=segment, sharded_like=template))
+        tensors.append(
+            replace(shard, checksum=values.getrandbits(64), segment=segment, sharded_like=template)
+        )
         offset += shard.size
     step = StoredTensor("", "float32", (), "cpu", 4, 2**63, segment, offset)
-    tensors += [replace(step, path=f"optimizer.state.{number}.step") for number in described.parameters]
+    tensors += [
+        replace(step, path=f"optimizer.state.{number}.step") for number in described.parameters
+    ]
     description = Description(
         tensors=tuple(tensors),
         items={stored.path: ["T", index] for index, stored in enumerate(tensors)},
         position=values.randbytes(40_000),  # The generators at several points of two loops.
         parameters=described.parameters,
         grids={template: mesh.grid(rank, dim) for dim, template in enumerate(templates)},
-        optimizers={"optimizer": SavedOptimizer("AdamW", [[tensors[index].path for index in described.parameters]])},
+        optimizers={
+            "optimizer": SavedOptimizer(
+                "AdamW", [[tensors[index].path for index in described.parameters]]
+            )
+        },
     )
     share = offset // mesh.replicas
-    slices = [Slice(segment, share * (rank // mesh.shards), share, 0), Slice(2**63 + rank, 0, 0, share)]
+    slices = [
+        Slice(segment, share * (rank // mesh.shards), share, 0),
+        Slice(2**63 + rank, 0, 0, share),
+    ]
     return append_metadata(header, slices, description)
 
 
@@ -123,7 +152,9 @@ class _Metadata:
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:  # noqa: ARG002
         self.reads.append((rank, size))
-        return np.frombuffer(self.data[rank], np.uint8, size, offset - self.parts[rank].description_offset)
+        return np.frombuffer(
+            self.data[rank], np.uint8, size, offset - self.parts[rank].description_offset
+        )
 
     def close(self) -> None:
         self.reads.clear()
@@ -142,7 +173,9 @@ def _read_from_checkpoint(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
     files = [StoredFile(INDEX_NUMBER, len(index), digest, "rank0-abcd")]
     for part in snapshot.parts:
         writer = f"rank{part.rank}-abcd"
-        for number, size in enumerate([part.description_offset, part.size - part.description_offset], 2 * part.rank):
+        for number, size in enumerate(
+            [part.description_offset, part.size - part.description_offset], 2 * part.rank
+        ):
             files.append(StoredFile(number, file_size(size), digest, writer))
     with tempfile.TemporaryDirectory() as root:
         for step in range(1, _KEPT_CHECKPOINTS + 1):
@@ -164,7 +197,9 @@ def _read_from_checkpoint(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
         for stored, data in zip(files[2::2], snapshot.data, strict=True):
             (path / stored.file).write_bytes(bytes(HEADER_BYTES) + data)
         before = bytes_read()
-        needed, skipped = read_latest(root, "j", lambda found: _needed_bytes(CheckpointSource(found), mesh, rank))
+        needed, skipped = read_latest(
+            root, "j", lambda found: _needed_bytes(CheckpointSource(found), mesh, rank)
+        )
         assert needed, skipped
         return bytes_read() - before
 
@@ -174,10 +209,18 @@ def _read_from_memory(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
     snapshot.close()
     _needed_bytes(snapshot, mesh, rank)
     copies = [
-        Copy(part=part, name="1000-100-1", node="gpu-node-0001", address="10.100.100.1:40000", last_step=part.step)
+        Copy(
+            part=part,
+            name="1000-100-1",
+            node="gpu-node-0001",
+            address="10.100.100.1:40000",
+            last_step=part.step,
+        )
         for part in snapshot.parts
     ]
-    return sum(size for _, size in snapshot.reads) + DATA + _COPIES * len(msgpack_codec.encode(copies))
+    return (
+        sum(size for _, size in snapshot.reads) + DATA + _COPIES * len(msgpack_codec.encode(copies))
+    )
 
 
 def _measure_resize(name: str, before: Mesh, after: Mesh) -> list[Cost]:
@@ -196,13 +239,28 @@ def _measure_resize(name: str, before: Mesh, after: Mesh) -> list[Cost]:
     snapshot = _Metadata(parts)
     resize = f"after a resize from {_SAVED_RANKS} to {_NEW_RANKS} ranks with {name}"
     costs = []
-    for source, read in {"a checkpoint": _read_from_checkpoint, "memory": _read_from_memory}.items():
+    for source, read in {
+        "a checkpoint": _read_from_checkpoint,
+        "memory": _read_from_memory,
+    }.items():
         megabytes = read(snapshot, after, worst) / 1e6
-        costs.append(Cost(f"MB of metadata that the worst rank reads from {source} {resize}", megabytes, _TARGET_MB))
-    share = sum(4 * after.block(0, stored).numel for stored in model.description(0, 1, layers=1).tensors)
-    # A new shard overlaps at most three saved ones, and each of them is read to verify it and again to load it.
+        costs.append(
+            Cost(
+                f"MB of metadata that the worst rank reads from {source} {resize}",
+                megabytes,
+                _TARGET_MB,
+            )
+        )
+    share = sum(
+        4 * after.block(0, stored).numel for stored in model.description(0, 1, layers=1).tensors
+    )
+    # A new shard overlaps at most three saved ones, and each of them is read to verify it and again
+    # to load it.
     cost = f"Tensor bytes that the worst rank reads {resize}, relative to a full share"
-    return [*costs, Cost(cost, 2 * largest / share, 2 * 3 * _NEW_RANKS / _SAVED_RANKS, extrapolated=True)]
+    return [
+        *costs,
+        Cost(cost, 2 * largest / share, 2 * 3 * _NEW_RANKS / _SAVED_RANKS, extrapolated=True),
+    ]
 
 
 def measure() -> list[Cost]:

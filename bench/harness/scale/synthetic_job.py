@@ -34,11 +34,14 @@ _REDUCERS: dict[str, Callable[[Any, ReducerInput], Decision[Any]]] = {
 
 
 class SyntheticJob:
-    """A job in restart mode with simulated time. Its batch size permits only the divisors of its world size.
+    """A job in restart mode with simulated time.
+
+    Its batch size permits only the divisors of its world size.
 
     Attributes:
         cpu_seconds: The time that each service has spent in decoding its inputs and in its reducer.
-        sent_bytes: The size of the events that all launchers and agents together would have received.
+        sent_bytes: The size of the events that all launchers and agents together would have
+            received.
         sent_events: The number of those events.
         largest_event: The size of the largest event in bytes.
     """
@@ -48,17 +51,29 @@ class SyntheticJob:
         self.sent_bytes = 0
         self.sent_events = 0
         self.largest_event = 0
-        self.states: dict[str, Any] = {"membership": MembershipState(_JOB, "bench"), "monitor": View(Status(_JOB))}
+        self.states: dict[str, Any] = {
+            "membership": MembershipState(_JOB, "bench"),
+            "monitor": View(Status(_JOB)),
+        }
         self._random = random.Random(0)
-        self._hosts = {f"gpu-node-{number:04}": f"10.1.{number // 250}.{number % 250}" for number in range(nodes)}
+        self._hosts = {
+            f"gpu-node-{number:04}": f"10.1.{number // 250}.{number % 250}"
+            for number in range(nodes)
+        }
         self._members: dict[str, tuple[events.Member, ...]] = {}
-        self._subscribers = Counter([*subscriptions.for_agent("restart"), *subscriptions.for_launcher("restart")])
+        self._subscribers = Counter(
+            [*subscriptions.for_agent("restart"), *subscriptions.for_launcher("restart")]
+        )
         self._decided: deque[events.Event] = deque()
         self._now = 0.0
         self._ticked_at = 0.0
         self._seq = 0
-        self._publish(events.JobSubmitted(_RUN, "train.py", mode="restart", max_nodes=nodes, nproc_per_node=8))
-        self._round(lambda node: [events.AgentJoined(node, _RUN, self._hosts[node], 1, RANKS_PER_NODE)])
+        self._publish(
+            events.JobSubmitted(_RUN, "train.py", mode="restart", max_nodes=nodes, nproc_per_node=8)
+        )
+        self._round(
+            lambda node: [events.AgentJoined(node, _RUN, self._hosts[node], 1, RANKS_PER_NODE)]
+        )
         self._start_ranks()
 
     @property
@@ -69,7 +84,9 @@ class SyntheticJob:
         """Kill the last rank, so that all other ranks fail in a collective, and start the next attempt."""
         self._reset_costs()
         failed = self._attempt
-        self._publish(events.LastStepReported(_RUN, failed.generation, 100 * failed.generation, 1.0))
+        self._publish(
+            events.LastStepReported(_RUN, failed.generation, 100 * failed.generation, 1.0)
+        )
         self._round(lambda node: [self._exit(member) for member in self._members[node]])
         self._start_ranks()
         assert self._attempt.generation > failed.generation
@@ -106,7 +123,9 @@ class SyntheticJob:
             )
             for local_rank in range(RANKS_PER_NODE)
         )
-        started = [events.WorkerStarted(one.worker, one.incarnation, node, one.pid) for one in members]
+        started = [
+            events.WorkerStarted(one.worker, one.incarnation, node, one.pid) for one in members
+        ]
         return [*started, events.NodeReady(node, _RUN, members)]
 
     def _exit(self, member: events.Member) -> events.WorkerExited:
@@ -115,7 +134,9 @@ class SyntheticJob:
         if member == self._attempt.members[-1]:
             return events.WorkerExited(*process, code=-9, signal="SIGKILL", last_step=step)
         traceback = base64.encodebytes(self._random.randbytes(3000)).decode()
-        error = events.RankError("RuntimeError: Connection closed by peer", traceback, "c10d.py:1", communication=True)
+        error = events.RankError(
+            "RuntimeError: Connection closed by peer", traceback, "c10d.py:1", communication=True
+        )
         return events.WorkerExited(*process, code=1, last_step=step, error=error)
 
     def _round(self, reports: Callable[[str], Sequence[events.Event]], tick: float = _TICK) -> None:
@@ -135,17 +156,23 @@ class SyntheticJob:
         step = int(self._now)
         waits = events.Waits((events.WaitWindow(0.2),) * 4)
         ranks = tuple(
-            events.WorkerHeartbeat(member.worker, member.incarnation, 0, step, 0, rss=1 << 30, waits=waits)
+            events.WorkerHeartbeat(
+                member.worker, member.incarnation, 0, step, 0, rss=1 << 30, waits=waits
+            )
             for member in self._members.get(node, ())
         )
         progress = events.NodeProgress(step, 1.0, metrics={"loss": events.LoggedValue(1.0, step)})
-        data = msgpack_codec.encode(events.NodeHeartbeat(node, memory_free=1 << 38, ranks=ranks, progress=progress))
+        data = msgpack_codec.encode(
+            events.NodeHeartbeat(node, memory_free=1 << 38, ranks=ranks, progress=progress)
+        )
         self._deliver(lambda: msgpack_codec.decode(data, events.AREAS["heartbeat"]))
 
     def _publish(self, event: events.Event) -> None:
         self._seq += 1
         message = encode_event(_JOB, event, source="bench", id=None, trace="")
-        size = len(message.data) + sum(len(f"{name}: {value}\r\n") for name, value in message.headers.items())
+        size = len(message.data) + sum(
+            len(f"{name}: {value}\r\n") for name, value in message.headers.items()
+        )
         kind = events.kind_of(event)
         subscribers_per_node = self._subscribers[kind] + self._subscribers[kind.partition(".")[0]]
         self.sent_bytes += size * subscribers_per_node * len(self._hosts)
@@ -158,7 +185,10 @@ class SyntheticJob:
         at = _EPOCH + self._now
         for name, decide in _REDUCERS.items():
             started = time.process_time()
-            decision = decide(self.states[name], ReducerInput(_JOB, decode(), self._now, self._seq, wall=at, at=at))
+            decision = decide(
+                self.states[name],
+                ReducerInput(_JOB, decode(), self._now, self._seq, wall=at, at=at),
+            )
             self.states[name] = decision.state
             self.cpu_seconds[name] += time.process_time() - started
             self._decided.extend(publication.event for publication in decision.out)

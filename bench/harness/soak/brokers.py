@@ -34,13 +34,17 @@ def configure(brokers: Sequence[Machine], secure: Path) -> None:
         keys.add(SERVICE_KEY, role="service", url=url)
         keys.add(_READER_KEY, role="reader", job=NAME, url=url)
     routes = {
-        f"REKNIT_NATS_ROUTE_{number}": f"nats-route://route:{_ROUTE_PASSWORD}@{broker.host.address}:6222"
+        f"REKNIT_NATS_ROUTE_{number}": (
+            f"nats-route://route:{_ROUTE_PASSWORD}@{broker.host.address}:6222"
+        )
         for number, broker in enumerate(brokers, start=1)
     }
     for broker in brokers:
         path = broker.disk.path
         shutil.copytree(secure / "broker", path, dirs_exist_ok=True)
-        (path / "cluster.conf").write_text(_CONFIG.read_text().partition("accounts {")[0] + "include security.conf\n")
+        (path / "cluster.conf").write_text(
+            _CONFIG.read_text().partition("accounts {")[0] + "include security.conf\n"
+        )
         broker.command = (str(binary()), "-c", str(path / "cluster.conf"))
         broker.env = {
             "REKNIT_NATS_NAME": broker.name,
@@ -52,7 +56,9 @@ def configure(brokers: Sequence[Machine], secure: Path) -> None:
 
 async def connect(secure: Path) -> Bus:
     """Create the event log, and return a read-only connection, which cannot take over any duty of the services."""
-    service, reader = (broker_lookup.given(str(key_path(secure, key)), COUNT) for key in (SERVICE_KEY, _READER_KEY))
+    service, reader = (
+        broker_lookup.given(str(key_path(secure, key)), COUNT) for key in (SERVICE_KEY, _READER_KEY)
+    )
     creator = await Bus.connect(service, source="soak", timeout=60.0)
     await creator.close()
     return await Bus.connect(reader.acting_as("", NAME), source="soak", timeout=60.0)

@@ -9,32 +9,48 @@ MIN_SAMPLES = 12
 """The number of measurements that a series needs before its growth is evaluated."""
 
 
-def weight_problems(actual: Mapping[int, set[str]], expected: Mapping[int, set[str]], steps: int) -> list[str]:
+def weight_problems(
+    actual: Mapping[int, set[str]], expected: Mapping[int, set[str]], steps: int
+) -> list[str]:
     """Compare every recorded digest with the reference, and describe the first difference.
 
-    A worker can be killed before it records a step, so only the last step must have a record. The reference has
-    several digests for a step only if the run has repeated steps at another world size.
+    A worker can be killed before it records a step, so only the last step must have a record. The
+    reference has several digests for a step only if the run has repeated steps at another world
+    size.
     """
     for step in sorted(actual):
         reference = expected.get(step, set())
         if not actual[step] <= reference:
-            return [f"the weights after step {step} are {sorted(actual[step])}, but should be {sorted(reference)}"]
+            return [
+                (
+                    f"the weights after step {step} are {sorted(actual[step])}, but should be "
+                    f"{sorted(reference)}"
+                )
+            ]
     return [] if steps - 1 in actual else [f"no worker completed the last step, {steps - 1}"]
 
 
 def sample_problems(
-    batches: Mapping[int, Collection[tuple[int, ...]]], steps: int, steps_per_epoch: int, samples: int
+    batches: Mapping[int, Collection[tuple[int, ...]]],
+    steps: int,
+    steps_per_epoch: int,
+    samples: int,
 ) -> list[str]:
     """Describe the first epoch that did not use each sample exactly once.
 
-    `batches` holds the distinct micro-batches of each step. A step that was repeated after a failure therefore passes
-    only if it used the same micro-batches again. The run can end in the middle of an epoch only if it has failed.
+    `batches` holds the distinct micro-batches of each step. A step that was repeated after a
+    failure therefore passes only if it used the same micro-batches again. The run can end in the
+    middle of an epoch only if it has failed.
     """
     for epoch, first in enumerate(range(0, steps, steps_per_epoch)):
         epoch_steps = range(first, min(first + steps_per_epoch, steps))
-        used = [sample for step in epoch_steps for batch in batches.get(step, ()) for sample in batch]
+        used = [
+            sample for step in epoch_steps for batch in batches.get(step, ()) for sample in batch
+        ]
         repeated = len(used) - len(set(used))
-        skipped = len(set(range(samples)).difference(used)) if len(epoch_steps) == steps_per_epoch else 0
+        skipped = (
+            len(set(range(samples)).difference(used)) if len(epoch_steps) == steps_per_epoch else 0
+        )
         if repeated or skipped:
             return [f"epoch {epoch} repeated {repeated} samples and skipped {skipped}"]
     return [] if steps else ["no step was completed"]
@@ -43,10 +59,15 @@ def sample_problems(
 def largest_growth(series: Mapping[str, Sequence[float]]) -> tuple[float, str] | None:
     """Return the largest growth of any series and the name of that series, or None if all series are too short.
 
-    The growth is the median of the last third minus the median of the first third, which ignores temporary peaks.
+    The growth is the median of the last third minus the median of the first third, which ignores
+    temporary peaks.
     """
     growths = [
-        (statistics.median(values[-(len(values) // 3) :]) - statistics.median(values[: len(values) // 3]), name)
+        (
+            statistics.median(values[-(len(values) // 3) :])
+            - statistics.median(values[: len(values) // 3]),
+            name,
+        )
         for name, values in series.items()
         if len(values) >= MIN_SAMPLES
     ]

@@ -1,4 +1,7 @@
-"""The soak test's cluster. Each node, broker, service, reduction server and the object store has its own machine."""
+"""The soak test's cluster.
+
+Each node, broker, service, reduction server and the object store has its own machine.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +29,15 @@ from reknit.security.key_file import key_path
 Mode = Literal["ring", "restart"]
 
 PACE = 0.12
-"""Seconds for which the workers sleep in each step, so that faults occur during steps and the CPUs stay available."""
+"""Seconds for which the workers sleep in each step, so that faults occur during steps and the CPUs
+stay available.
+"""
 _REDUCTION_SERVERS = 2
 _RUN_FLAGS = (
     f"--job={NAME}",
     f"--nnodes=1:{NODES}",
-    "--run-id=soak",  # A replacement that arrives after the end of the run must not start a new run.
+    # A replacement that arrives after the end of the run must not start a new run.
+    "--run-id=soak",
     f"--checkpoint-dir={object_store.URL}",
     f"--checkpoint-every-steps={CHECKPOINT_INTERVAL}",
     "--reduction=servers",
@@ -43,7 +49,8 @@ _RUN_FLAGS = (
 _MODE_FLAGS = {
     "ring": ("--ring", "--no-shared-memory"),  # Unlike these nodes, real ones share no kernel.
     # The faults are shorter than the default timeout, so a suspended rank would never reach it.
-    # Each burst of faults waits for all nodes, so a delayed growth would only make the faults less frequent.
+    # Each burst of faults waits for all nodes, so a delayed growth would only make the faults less
+    # frequent.
     "restart": ("--trust-network", "--unresponsive-timeout=5", "--grow-after=0"),
 }
 _EXIT_TIMEOUT = 45.0
@@ -66,7 +73,12 @@ class Cluster:
     keeps_ledger = True
 
     def __init__(
-        self, mode: Mode, tracker: ProcessTracker, directory: Path, observer: Observer, timeline: Timeline
+        self,
+        mode: Mode,
+        tracker: ProcessTracker,
+        directory: Path,
+        observer: Observer,
+        timeline: Timeline,
     ) -> None:
         self.mode, self.tracker, self.directory, self.observer = mode, tracker, directory, observer
         self._timeline = timeline
@@ -101,7 +113,11 @@ class Cluster:
         for pid in node.pids():
             with contextlib.suppress(psutil.Error):
                 process = psutil.Process(pid)
-                if node.process and process.ppid() == node.process.pid and "reknit.worker.agent" in process.cmdline():
+                if (
+                    node.process
+                    and process.ppid() == node.process.pid
+                    and "reknit.worker.agent" in process.cmdline()
+                ):
                     found.append(pid)
         return found
 
@@ -136,7 +152,9 @@ class Cluster:
         for name in SERVICES:
             service = self._add(name, name)
             service.command = (*REKNIT, "service", name, f"--nats={self.service_key}")
-            service.env = self._env | {"REKNIT_MONITOR_TOKEN_FILE": str(service.disk.path / "monitor.token")}
+            service.env = self._env | {
+                "REKNIT_MONITOR_TOKEN_FILE": str(service.disk.path / "monitor.token")
+            }
             service.start()
         for number in range(_REDUCTION_SERVERS):
             server = self._add("reduction", f"reduction{number}")
@@ -163,19 +181,30 @@ class Cluster:
         while True:
             await asyncio.sleep(0.25)
             for machine in list(self.machines):
-                if machine.name in self.observer.quarantined and machine.is_running and not self.observer.finished:
+                if (
+                    machine.name in self.observer.quarantined
+                    and machine.is_running
+                    and not self.observer.finished
+                ):
                     self._timeline.log(f"{machine.name} is quarantined; killing it")
                     machine.kill()
-                if machine.needs_restart and (machine.role != "node" or self._needs_replacement(machine)):
+                if machine.needs_restart and (
+                    machine.role != "node" or self._needs_replacement(machine)
+                ):
                     self._restart(machine)
 
     async def shut_down(self) -> None:
-        """Stop all machines with SIGTERM, clients before their servers. Processes that ignore it keep running."""
+        """Stop all machines with SIGTERM, clients before their servers.
+
+        Processes that ignore it keep running.
+        """
         for roles in (("node",), ("reduction", *SERVICES), ("broker", "store")):
             group = self.with_role(*roles)
             for machine in group:
                 machine.terminate()
-            await holds_within(_EXIT_TIMEOUT, lambda group=group: not any(machine.pids() for machine in group))
+            await holds_within(
+                _EXIT_TIMEOUT, lambda group=group: not any(machine.pids() for machine in group)
+            )
         self.tracker.kill(object_store.TAG)
 
     def destroy(self) -> None:
@@ -189,7 +218,9 @@ class Cluster:
         return self.machines[-1]
 
     def _start_node(self, host: Host) -> Machine:
-        node = Machine(self.tracker, self.directory, "node", f"node{next(self._node_numbers)}", host)
+        node = Machine(
+            self.tracker, self.directory, "node", f"node{next(self._node_numbers)}", host
+        )
         flags = (*self._control_plane_flags(), f"--node={node.name}", f"--host={host.address}")
         script = (str(SCRIPTS / f"soak_{self.mode}.py"), str(self.directory), str(PACE))
         node.command = (*REKNIT, "run", *flags, *_RUN_FLAGS, *_MODE_FLAGS[self.mode], *script)
@@ -206,7 +237,8 @@ class Cluster:
             self._timeline.log(f"{description}; restarting it")
             machine.start()
             return
-        # The old node's processes are not killed, so that any that outlive their launcher count as leftovers.
+        # The old node's processes are not killed, so that any that outlive their launcher count as
+        # leftovers.
         machine.disk.unmount()
         replacement = self._start_node(machine.host)
         self.machines[self.machines.index(machine)] = replacement

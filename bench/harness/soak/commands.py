@@ -21,7 +21,9 @@ def run(*command: str | Path) -> str:
         OSError: If the command fails.
     """
     # The separate session keeps Ctrl-C from interrupting a command that cleans up.
-    done = subprocess.run(command, capture_output=True, text=True, check=False, start_new_session=True)
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=False, start_new_session=True
+    )
     if done.returncode:
         raise OSError(f"failed to run {' '.join(map(str, command))}: {done.stderr.strip()}")
     return done.stdout

@@ -1,7 +1,7 @@
 """Injects the faults of the schedule into the cluster.
 
-Each action is an asynchronous context manager. Entering it injects the fault and yields a description of what was hit,
-or raises `NotDelivered`. Leaving it heals the fault.
+Each action is an asynchronous context manager. Entering it injects the fault and yields a
+description of what was hit, or raises `NotDelivered`. Leaving it heals the fault.
 """
 
 from __future__ import annotations
@@ -38,9 +38,13 @@ def _processes(cluster: Cluster, machine: Machine, target: str) -> list[int]:
 
 def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
     """Return the machine that a fault picks, or the next one if its target is not running, and the target's PIDs."""
-    machines = cluster.with_role("node" if fault.target in {"worker", "standby", "agent"} else fault.target)
+    machines = cluster.with_role(
+        "node" if fault.target in {"worker", "standby", "agent"} else fault.target
+    )
     if fault.target == "rendezvous":
-        machines = [node for node in cluster.with_role("node") if node.host is cluster.node_hosts[0]]
+        machines = [
+            node for node in cluster.with_role("node") if node.host is cluster.node_hosts[0]
+        ]
     first = fault.pick % len(machines)
     for machine in machines[first:] + machines[:first]:
         if machine.is_running and (pids := _processes(cluster, machine, fault.target)):
@@ -49,7 +53,10 @@ def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
 
 
 def is_target_running(cluster: Cluster, fault: Fault) -> bool:
-    """Return whether any node has the worker or agent that a fault targets. Other targets count as running."""
+    """Return whether any node has the worker or agent that a fault targets.
+
+    Other targets count as running.
+    """
     if fault.target not in {"worker", "agent"}:
         return True
     return any(_processes(cluster, node, fault.target) for node in cluster.with_role("node"))
@@ -68,7 +75,8 @@ def _send(number: signal.Signals, pids: Iterable[int]) -> list[int]:
 @contextlib.asynccontextmanager
 async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
     machine, pids = _select(cluster, fault)
-    if number == signal.SIGTERM and fault.target in {"node", "rendezvous"}:  # A scheduler signals only the launcher.
+    # A scheduler signals only the launcher.
+    if number == signal.SIGTERM and fault.target in {"node", "rendezvous"}:
         assert machine.process is not None
         pids = [machine.process.pid]
     if not (received := _send(number, pids)):
@@ -81,11 +89,14 @@ async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> Asy
         if number == signal.SIGSTOP:
             _send(signal.SIGCONT, set(received).intersection(machine.pids()))
     if fault.kind == "term:worker" and cluster.mode == "ring":
-        machine.terminate()  # SIGTERM drains a ring worker for good, so its idle node has to be replaced.
+        # SIGTERM drains a ring worker for good, so its idle node has to be replaced.
+        machine.terminate()
 
 
 def _peers(cluster: Cluster, machine: Machine, role: str) -> list[Machine]:
-    peers = [other for other in cluster.machines if other is not machine and role in {"all", other.role}]
+    peers = [
+        other for other in cluster.machines if other is not machine and role in {"all", other.role}
+    ]
     if not peers:
         raise NotDelivered(f"this cluster has no machine with the role {role}")
     return peers
@@ -96,7 +107,11 @@ async def _partition(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
     machine, _ = _select(cluster, fault)
     outgoing = [(machine.host, peer.host) for peer in _peers(cluster, machine, fault.peers)]
     both_ways = outgoing + [(receiver, sender) for sender, receiver in outgoing]
-    with cluster.network.isolated(machine.host) if fault.peers == "all" else cluster.network.dropping(both_ways):
+    with (
+        cluster.network.isolated(machine.host)
+        if fault.peers == "all"
+        else cluster.network.dropping(both_ways)
+    ):
         yield f"{machine.name}, peers: {fault.peers}"
 
 
@@ -107,7 +122,10 @@ async def _one_way_loss(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
     incoming = [(receiver, sender) for sender, receiver in outgoing]
     is_outgoing = fault.pick >> 31  # The low bits select the machine.
     with cluster.network.dropping(outgoing if is_outgoing else incoming):
-        yield f"{machine.name}, {'outgoing' if is_outgoing else 'incoming'} packets, peers: {fault.peers}"
+        yield (
+            f"{machine.name}, {'outgoing' if is_outgoing else 'incoming'} packets, peers: "
+            f"{fault.peers}"
+        )
 
 
 @contextlib.asynccontextmanager
@@ -158,7 +176,11 @@ async def _corrupt_checkpoint(cluster: Cluster, fault: Fault) -> AsyncIterator[s
 
 @contextlib.asynccontextmanager
 async def _rolling_restart(cluster: Cluster, _fault: Fault) -> AsyncIterator[str]:
-    restarted = [machine.name for machine in cluster.with_role("broker", *SERVICES) if await _restart(machine)]
+    restarted = [
+        machine.name
+        for machine in cluster.with_role("broker", *SERVICES)
+        if await _restart(machine)
+    ]
     if not restarted:
         raise NotDelivered("the control plane is not running")
     yield ", ".join(restarted)
@@ -170,7 +192,8 @@ async def _restart(machine: Machine) -> bool:
         return False
     previous = machine.process
     machine.terminate()
-    # Overlapping faults can delay the restart. The soak test checks the recovery after all of them are healed.
+    # Overlapping faults can delay the restart. The soak test checks the recovery after all of them
+    # are healed.
     await holds_within(_RESTART_TIMEOUT, lambda: machine.process is not previous)
     if machine.role == "broker":
         await holds_within(_RESTART_TIMEOUT, lambda: brokers.is_healthy(machine))

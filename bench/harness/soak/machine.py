@@ -20,10 +20,13 @@ class Machine:
         command: The program, which must be set before the machine starts.
         env: The program's additional environment variables.
         log: The file that receives the output of the program.
-        signaled: Whether the soak test has signaled the current process, or one of its children, to exit.
+        signaled: Whether the soak test has signaled the current process, or one of its children, to
+            exit.
     """
 
-    def __init__(self, tracker: ProcessTracker, directory: Path, role: str, name: str, host: Host) -> None:
+    def __init__(
+        self, tracker: ProcessTracker, directory: Path, role: str, name: str, host: Host
+    ) -> None:
         self.role, self.name, self.host = role, name, host
         self.disk = Disk(directory / "machines" / name)
         (self.disk.path / "tmp").mkdir()

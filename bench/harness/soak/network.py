@@ -1,4 +1,7 @@
-"""Network faults between simulated hosts. Overlapping faults are counted, so that one does not heal another."""
+"""Network faults between simulated hosts.
+
+Overlapping faults are counted, so that one does not heal another.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ class Network:
 
     def isolated(self, host: Host) -> contextlib.AbstractContextManager[None]:
         """Return a context in which all packets from and to a host are dropped."""
-        return self._counted(host, lambda: self._hosts.disconnect(host), lambda: self._hosts.reconnect(host))
+        return self._counted(
+            host, lambda: self._hosts.disconnect(host), lambda: self._hosts.reconnect(host)
+        )
 
     @contextlib.contextmanager
     def dropping(self, directions: Iterable[tuple[Host, Host]]) -> Iterator[None]:
@@ -41,7 +46,9 @@ class Network:
         )
 
     @contextlib.contextmanager
-    def _counted(self, key: object, inject: Callable[[], object], heal: Callable[[], object]) -> Iterator[None]:
+    def _counted(
+        self, key: object, inject: Callable[[], object], heal: Callable[[], object]
+    ) -> Iterator[None]:
         inject()
         self._active[key] += 1
         try:

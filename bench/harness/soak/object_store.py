@@ -1,7 +1,7 @@
 """Runs the S3 server (moto) that stores the job's checkpoints, and corrupts checkpoints in it.
 
-The cluster reaches the server through a relay (`workloads/soak_relay.py`), which is the target of faults. This process
-connects to the server directly.
+The cluster reaches the server through a relay (`workloads/soak_relay.py`), which is the target of
+faults. This process connects to the server directly.
 """
 
 from __future__ import annotations
@@ -38,7 +38,13 @@ class ObjectStore:
     """An S3 server with one bucket. `client_env` makes a process of the cluster use it."""
 
     def __init__(self, relay: Machine) -> None:
-        relay.command = (sys.executable, str(SCRIPTS / "soak_relay.py"), str(_PORT), HERE, str(_PORT))
+        relay.command = (
+            sys.executable,
+            str(SCRIPTS / "soak_relay.py"),
+            str(_PORT),
+            HERE,
+            str(_PORT),
+        )
         self.client_env = _CLIENT_ENV | {"AWS_ENDPOINT_URL": f"http://{relay.host.address}:{_PORT}"}
         self._corrupted: set[str] = set()
 
@@ -48,17 +54,23 @@ class ObjectStore:
 
         os.environ.update(_CLIENT_ENV)
         command = (sys.executable, "-m", "moto.server", "--host", HERE, "--port", str(_PORT))
-        tracker.start(command, tag=TAG, log=directory / "logs" / f"{TAG}.log", env={}, cwd=directory)
+        tracker.start(
+            command, tag=TAG, log=directory / "logs" / f"{TAG}.log", env={}, cwd=directory
+        )
         await wait_for("the S3 server", _is_listening)
         boto3.client("s3").create_bucket(Bucket=_BUCKET)
-        list_manifests(storage_path(URL), NAME)  # Loads the S3 client now, which would otherwise delay a fault.
+        # Loads the S3 client now, which would otherwise delay a fault.
+        list_manifests(storage_path(URL), NAME)
 
     def corrupt_latest_checkpoint(self, pick: int) -> str:
         """Flip a bit in the latest checkpoint, and return the path of the file, or an empty string if none was changed.
 
-        The previous checkpoint must be intact, because a run rightly fails if all of its checkpoints are corrupted.
+        The previous checkpoint must be intact, because a run rightly fails if all of its
+        checkpoints are corrupted.
         """
-        latest = [each for each in list_manifests(storage_path(URL), NAME) if each.manifest is not None][:2]
+        latest = [
+            each for each in list_manifests(storage_path(URL), NAME) if each.manifest is not None
+        ][:2]
         if len(latest) < 2 or self._corrupted.intersection(each.path.name for each in latest):
             return ""
         directory, manifest = latest[0].path, latest[0].manifest

@@ -33,7 +33,8 @@ class Observer:
         length: The number of steps of the run, or 0 while the run's end has not been set.
         finished: The event that completed or failed the run.
         quarantined: The nodes that have been quarantined.
-        crashes: Descriptions of the workers that died of an invalid memory access, which no fault should cause.
+        crashes: Descriptions of the workers that died of an invalid memory access, which no fault
+            should cause.
         checkpoint_at: The time at which the latest checkpoint was committed.
     """
 
@@ -49,7 +50,10 @@ class Observer:
         self._moments: dict[Moment, asyncio.Event] = defaultdict(asyncio.Event)
 
     def worker_pids(self, node: str) -> set[int]:
-        """Return all worker processes that a node has had. The records cover times when the brokers are unavailable."""
+        """Return all worker processes that a node has had.
+
+        The records cover times when the brokers are unavailable.
+        """
         return self._forked[node] | self.records.pids[node]
 
     async def wait_for_moment(self, moment: Moment, seconds: float) -> bool:
@@ -78,7 +82,9 @@ class Observer:
         event = received.event
         self._timeline.log(f"event {received.seq}: {event!r:.600}", show=False)
         if isinstance(event, WorkerExited) and event.signal in {"SIGSEGV", "SIGBUS"}:
-            self.crashes.append(f"{event.worker} crashed with {event.signal} (event {received.seq})")
+            self.crashes.append(
+                f"{event.worker} crashed with {event.signal} (event {received.seq})"
+            )
         match event:
             case AgentJoined():
                 self._announce("startup")
@@ -88,13 +94,16 @@ class Observer:
                 self._announce("join")
             case WorkerDying(expected=False) | WorkerExited(expected=False):
                 self._announce("recovery")
-            case WorldChanged() if not event.planned and (event.removed or event.status == "paused"):
+            case WorldChanged() if not event.planned and (
+                event.removed or event.status == "paused"
+            ):
                 self._announce("recovery")
             case CheckpointCommitted():
                 self.checkpoint_at = time.time()
             case NodeQuarantined():
                 self.quarantined.add(event.node)
-            # In restart mode, a run is stopped and replaced with a new one if all of its nodes were lost.
+            # In restart mode, a run is stopped and replaced with a new one if all of its nodes were
+            # lost.
             case JobFinished(outcome="completed" | "failed"):
                 self.finished = self.finished or event
 

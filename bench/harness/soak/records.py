@@ -19,7 +19,8 @@ class Records:
         digests: The distinct digests of the weights after each step.
         batches: The distinct micro-batches of each step, as tuples of dataset indices.
         steps: The highest number of steps that any worker has completed.
-        snapshots: The number of snapshots that workers have started. In ring mode, only checkpoints count.
+        snapshots: The number of snapshots that workers have started. In ring mode, only checkpoints
+            count.
         computed_at: The time at which each node last started a micro-batch.
         pids: The worker processes of each node.
         executions: In restart mode, the records of each step at each world size.
@@ -36,7 +37,9 @@ class Records:
         self.steps = self.snapshots = 0
         self.computed_at: dict[str, float] = defaultdict(float)
         self.pids: dict[str, set[int]] = defaultdict(set)
-        self.executions: dict[int, dict[int, Execution]] = defaultdict(lambda: defaultdict(Execution))
+        self.executions: dict[int, dict[int, Execution]] = defaultdict(
+            lambda: defaultdict(Execution)
+        )
         self.attempts: list[Attempt] = []
         self.rank_pids: dict[int, int] = {}
 
@@ -55,7 +58,9 @@ class Records:
             self.pids[record["node"]].add(record["pid"])
             if record["kind"] == "samples":
                 self.batches[record["step"]].add(tuple(record["samples"]))
-                self.executions[record["step"]][record["size"]].batches.add(tuple(record["samples"]))
+                self.executions[record["step"]][record["size"]].batches.add(
+                    tuple(record["samples"])
+                )
                 self.computed_at[record["node"]] = record["time"]
             elif record["kind"] == "weights":
                 self._add_completed_step(record)

@@ -44,18 +44,33 @@ def write_history(directory: Path, run: Records, steps: int) -> None:
 
 async def ledger_problems(cluster: Cluster, steps: int) -> list[str]:
     """Return the problems that `reknit ledger verify` finds in a completed run in ring mode."""
-    command = [*REKNIT, "ledger", "verify", f"--job={NAME}", f"--nats={cluster.service_key}", "--json"]
+    command = [
+        *REKNIT,
+        "ledger",
+        "verify",
+        f"--job={NAME}",
+        f"--nats={cluster.service_key}",
+        "--json",
+    ]
     # The shell keeps the command's warnings out of the JSON document.
-    code, log = await _run(cluster, "ledger", ["sh", "-c", '"$@" > ledger.json', "sh", *command], seconds=700.0)
+    code, log = await _run(
+        cluster, "ledger", ["sh", "-c", '"$@" > ledger.json', "sh", *command], seconds=700.0
+    )
     try:
         proof = json.loads((cluster.directory / "ledger.json").read_text())
     except ValueError:
         return [f"`reknit ledger verify` exited with code {code}; see {log}"]
     problems = [f"ledger: {problem}" for problem in proof["problems"]]
-    return problems if proof["steps"] == steps else [*problems, f"the ledger has {proof['steps']} of {steps} steps"]
+    return (
+        problems
+        if proof["steps"] == steps
+        else [*problems, f"the ledger has {proof['steps']} of {steps} steps"]
+    )
 
 
-async def _run(cluster: Cluster, name: str, command: Sequence[str], seconds: float) -> tuple[int, Path]:
+async def _run(
+    cluster: Cluster, name: str, command: Sequence[str], seconds: float
+) -> tuple[int, Path]:
     """Run a command outside the simulated machines, and return its exit code and its log file."""
     directory = cluster.directory
     log = directory / "logs" / f"{name}.log"

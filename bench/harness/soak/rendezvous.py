@@ -1,4 +1,7 @@
-"""A soak cluster without a separate control plane. As under torchrun, the first node hosts the rendezvous."""
+"""A soak cluster without a separate control plane.
+
+As under torchrun, the first node hosts the rendezvous.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,12 @@ _SECRET = "the soak test's own namespaces"  # noqa: S105
 
 
 class RendezvousCluster(Cluster):
-    """The nodes and the object store. Each node runs a reduction server, and the first one also the control plane.
+    """The nodes and the object store.
 
-    Every replacement has an empty disk, so the event log and the sample ledger are lost with the first node.
+    Each node runs a reduction server, and the first one also the control plane.
+
+    Every replacement has an empty disk, so the event log and the sample ledger are lost with the
+    first node.
     """
 
     targets = frozenset({"worker", "standby", "agent", "node", "rendezvous", "store"})
@@ -28,7 +34,9 @@ class RendezvousCluster(Cluster):
         await self.store.start(self.tracker, self.directory)
         self._start_nodes()
         credentials = derive_credentials(_SECRET, NAME)
-        endpoint = Endpoint(url=f"nats://{self._address}", user=credentials.user, password=credentials.password)
+        endpoint = Endpoint(
+            url=f"nats://{self._address}", user=credentials.user, password=credentials.password
+        )
         return await Bus.connect(endpoint, source="soak", timeout=120.0)
 
     @property
@@ -42,7 +50,10 @@ class RendezvousCluster(Cluster):
         return {"REKNIT_SECRET": _SECRET}
 
     def _needs_replacement(self, node: Machine) -> bool:
-        # Nodes that have not seen the end of the run wait for a broker, so a scheduler must still replace its node.
+        # Nodes that have not seen the end of the run wait for a broker, so a scheduler must still
+        # replace its node.
         assert node.process is not None
-        is_awaited = node.host is self.node_hosts[0] and any(other.is_running for other in self.with_role("node"))
+        is_awaited = node.host is self.node_hosts[0] and any(
+            other.is_running for other in self.with_role("node")
+        )
         return super()._needs_replacement(node) or (is_awaited and node.process.returncode != 0)

@@ -16,18 +16,23 @@ from harness.soak.schedule import SERVICES
 
 _INTERVAL = 4.0
 _WARMUP = 15.0
-"""The age in seconds below which a process is not measured, because it may still be importing modules."""
+"""The age in seconds below which a process is not measured, because it may still be importing
+modules.
+"""
 _FORKSERVER = "reknit forkserver"
 _IMPORTING = (f"{_FORKSERVER}: importing", "reknit standby")
-"""The titles of processes that may import at any age. A standby is measured after it has become a worker."""
+"""The titles of processes that may import at any age.
+
+A standby is measured after it has become a worker.
+"""
 
 
 def role_series(role: str, ancestor_titles: Iterable[str]) -> str:
     """Return the name of the series that a process shares with comparable processes of its role.
 
-    A forked process has only the pages of inherited libraries resident that it uses itself. Each forkserver is a child
-    of the previous one and has imported more. Their workers therefore differ in size, and a change in their proportions
-    must not count as growth.
+    A forked process has only the pages of inherited libraries resident that it uses itself. Each
+    forkserver is a child of the previous one and has imported more. Their workers therefore differ
+    in size, and a change in their proportions must not count as growth.
     """
     depth = sum(title.startswith(_FORKSERVER) for title in ancestor_titles)
     return f"all {role} processes of forkserver {depth}" if depth else f"all {role} processes"
@@ -40,8 +45,8 @@ def _title(process: psutil.Process) -> str:
 class Resources:
     """Time series of the resident memory in MB and of the number of open file descriptors.
 
-    Each process has a series, which shows its leaks. Each role also has one, which shows growth across restarts, such
-    as that from replaying a longer event log.
+    Each process has a series, which shows its leaks. Each role also has one, which shows growth
+    across restarts, such as that from replaying a longer event log.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -62,9 +67,10 @@ class Resources:
     def _started_pids(self, machine: Machine) -> list[int]:
         """Return a machine's processes, without those that may not have imported torch yet.
 
-        In restart mode, a rank and the `TCPStore` process import torch only when all nodes are ready, at any age.
-        The agent opens the descriptors of its forkservers, standbys and snapshots only after that.
-        A ring worker loads the S3 client only after it has reached the broker, which faults can delay.
+        In restart mode, a rank and the `TCPStore` process import torch only when all nodes are
+        ready, at any age. The agent opens the descriptors of its forkservers, standbys and
+        snapshots only after that. A ring worker loads the S3 client only after it has reached the
+        broker, which faults can delay.
         """
         cluster = self._cluster
         if machine.role != "node":
@@ -73,7 +79,9 @@ class Resources:
             return machine.pids()
         if cluster.mode == "ring":
             return sorted(set(machine.pids()).difference(cluster.workers(machine)))
-        starting = {"worker"} if cluster.observer.records.pids[machine.name] else {"worker", "agent"}
+        starting = (
+            {"worker"} if cluster.observer.records.pids[machine.name] else {"worker", "agent"}
+        )
         return [pid for pid, role in self._roles(machine).items() if role not in starting]
 
     def _roles(self, machine: Machine) -> dict[int, str]:
@@ -81,7 +89,11 @@ class Resources:
         if machine.role != "node":
             return {machine.process.pid: machine.role}
         agents = dict.fromkeys(self._cluster.agents(machine), "agent")
-        return {machine.process.pid: "launcher", **agents, **dict.fromkeys(self._cluster.workers(machine), "worker")}
+        return {
+            machine.process.pid: "launcher",
+            **agents,
+            **dict.fromkeys(self._cluster.workers(machine), "worker"),
+        }
 
     def _measure(self, process: psutil.Process, machine: Machine, role: str | None) -> None:
         if time.time() - process.create_time() < _WARMUP or _title(process).startswith(_IMPORTING):

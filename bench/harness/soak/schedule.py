@@ -1,4 +1,7 @@
-"""Generates the soak test's faults. The schedule is a pure function of the seed and of the selected kinds of faults."""
+"""Generates the soak test's faults.
+
+The schedule is a pure function of the seed and of the selected kinds of faults.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,18 @@ _SIGNALS = ("kill", "stop", "term")
 _NETWORK_FAULTS = ("partition", "loss")
 WEIGHTS: dict[str, int] = {
     **{f"{action}:worker": 5 for action in _SIGNALS},
-    **{f"{action}:{target}": 3 for action in _SIGNALS for target in ("agent", "node", "reduction", "broker")},
+    **{
+        f"{action}:{target}": 3
+        for action in _SIGNALS
+        for target in ("agent", "node", "reduction", "broker")
+    },
     **{f"{action}:{target}": 2 for action in _SIGNALS for target in (*SERVICES, "store")},
     **{f"{action}:node": 5 for action in _NETWORK_FAULTS},
-    **{f"{action}:{target}": 2 for action in _NETWORK_FAULTS for target in ("reduction", "broker", "store")},
+    **{
+        f"{action}:{target}": 2
+        for action in _NETWORK_FAULTS
+        for target in ("reduction", "broker", "store")
+    },
     **{f"{action}:{target}": 1 for action in _NETWORK_FAULTS for target in SERVICES},
     "kill:standby": 5,
     "kill:rendezvous": 6,
@@ -84,9 +95,13 @@ def select_kinds(patterns: Collection[str], targets: Collection[str] = TARGETS) 
     Raises:
         ValueError: If a pattern matches no kind.
     """
-    names = {kind: {kind, *kind.split(":")} for kind in WEIGHTS if kind.partition(":")[2] in targets}
+    names = {
+        kind: {kind, *kind.split(":")} for kind in WEIGHTS if kind.partition(":")[2] in targets
+    }
     if unknown := set(patterns).difference(*names.values()):
-        raise ValueError(f"unknown faults: {', '.join(sorted(unknown))}; the kinds are {', '.join(names)}")
+        raise ValueError(
+            f"unknown faults: {', '.join(sorted(unknown))}; the kinds are {', '.join(names)}"
+        )
     return [kind for kind in names if not patterns or names[kind].intersection(patterns)]
 
 
@@ -101,7 +116,8 @@ def bursts(seed: int, kinds: Sequence[str]) -> Iterator[Burst]:
     rng = random.Random(seed)
     causes = [kind for kind in kinds if kind in _CAUSE_RECOVERY]
     while True:
-        # Without this bias, few bursts would have a recovery or a join that other faults can interrupt.
+        # Without this bias, few bursts would have a recovery or a join that other faults can
+        # interrupt.
         burst = [_draw(rng, causes if causes and rng.random() < 0.4 else kinds, "step")]
         for _ in range(rng.randint(2, 5)):
             moments: list[Moment] = ["step", "step", "snapshot"]
@@ -114,7 +130,8 @@ def bursts(seed: int, kinds: Sequence[str]) -> Iterator[Burst]:
 def _draw(rng: random.Random, kinds: Sequence[str], moment: Moment) -> Fault:
     action, target = rng.choices(kinds, [WEIGHTS[kind] for kind in kinds])[0].split(":")
     longest_delay = {"startup": 4.0, "step": 3.0, "end": 0.6}.get(moment, 0.02)
-    # Most faults last about as long as the failure detectors' timeouts. A few outlast a broker election.
+    # Most faults last about as long as the failure detectors' timeouts. A few outlast a broker
+    # election.
     longest = 12.0 if rng.random() < 0.1 else 4.0
     return Fault(
         action,

@@ -18,7 +18,9 @@ WORLD_SIZE = int(os.environ["WORLD_SIZE"])
 
 class Samples(torch.utils.data.Dataset):
     def __init__(self):
-        self.features = torch.randn(SAMPLES, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+        self.features = torch.randn(
+            SAMPLES, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0)
+        )
 
     def __len__(self):
         return SAMPLES
@@ -40,7 +42,10 @@ class Regressor(nn.Module):
 
 
 class Progress:
-    """Records the samples that reach the model. Adam numbers the steps, so no counter of a script is trusted."""
+    """Records the samples that reach the model.
+
+    Adam numbers the steps, so no counter of a script is trusted.
+    """
 
     def __init__(self):
         self._recorder = Recorder(Path.cwd())
@@ -57,7 +62,8 @@ class Progress:
             time.sleep(STEP_SECONDS * len(indices) * WORLD_SIZE / GLOBAL_BATCH)
 
     def on_optimizer_step(self, optimizer, *_):
-        if not self._samples:  # A restore initializes the optimizer with a step, and a wrapper repeats the hook.
+        # A restore initializes the optimizer with a step, and a wrapper repeats the hook.
+        if not self._samples:
             return
         steps = int(next(iter(optimizer.state.values()))["step"])
         self._recorder.samples(steps - 1, self._samples)

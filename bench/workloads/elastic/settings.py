@@ -1,4 +1,7 @@
-"""The constants and files that bench/elastic.py shares with its training scripts. This module does not import torch."""
+"""The constants and files that bench/elastic.py shares with its training scripts.
+
+This module does not import torch.
+"""
 
 GLOBAL_BATCH = 32
 MICRO_BATCH = 4
@@ -8,8 +11,12 @@ EPOCHS = 1000
 """More epochs than any run reaches. The benchmark sets the last step after the last resize."""
 
 PACE_FILE = "pace"
-"""While this file exists, each optimizer step sleeps for `STEP_SECONDS`, which leaves the CPUs to starting nodes."""
+"""While this file exists, each optimizer step sleeps for `STEP_SECONDS`, which leaves the CPUs to
+starting nodes.
+"""
 STEP_SECONDS = 0.4
 HOLD_FILE = "hold"
-"""Rank 0 deletes this file between two micro-batches of an optimizer step, and then waits to be killed."""
+"""Rank 0 deletes this file between two micro-batches of an optimizer step, and then waits to be
+killed.
+"""
 WEIGHTS_FILE = "weights.json"

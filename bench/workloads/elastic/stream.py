@@ -21,11 +21,15 @@ class Stream:
         self.position = 0
 
     def __iter__(self):
-        order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.epoch)).tolist()
+        order = torch.randperm(
+            len(self.dataset), generator=torch.Generator().manual_seed(self.epoch)
+        ).tolist()
         while self.position < len(order):
             start = self.position + RANK * MICRO_BATCH
             self.position += WORLD_SIZE * MICRO_BATCH
-            yield default_collate([self.dataset[index] for index in order[start : start + MICRO_BATCH]])
+            yield default_collate(
+                [self.dataset[index] for index in order[start : start + MICRO_BATCH]]
+            )
         self.epoch += 1
         self.position = 0
 
@@ -43,7 +47,10 @@ optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 stream = Stream(Samples())
 
 accumulation = GLOBAL_BATCH // MICRO_BATCH
-accumulation = reknit.accumulation_steps(global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH)  # reknit
+# reknit
+accumulation = reknit.accumulation_steps(
+    global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH
+)
 state = types.SimpleNamespace(pending=0)
 state = reknit.State(model=model, optimizer=optimizer, pending=0)  # reknit
 epochs = range(EPOCHS)

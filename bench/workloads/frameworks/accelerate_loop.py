@@ -13,7 +13,9 @@ accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
 set_seed(0)
 model = create_model()
 loader = DataLoader(Tokens(), 2, shuffle=True, num_workers=ARGUMENTS["dataloader_num_workers"])
-model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 1e-3), loader)
+model, optimizer, loader = accelerator.prepare(
+    model, torch.optim.AdamW(model.parameters(), 1e-3), loader
+)
 epochs, batches = range(ARGUMENTS["num_train_epochs"]), loader
 state = reknit.State(model=model, optimizer=optimizer, accelerator=accelerator)  # reknit
 epochs, batches = state.loop(epochs), state.loop(loader)  # reknit

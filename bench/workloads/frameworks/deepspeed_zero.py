@@ -1,4 +1,7 @@
-"""DeepSpeed with dropout, shuffling and gradient accumulation, on three ranks. `ZERO_STAGE` is 3 by default."""
+"""DeepSpeed with dropout, shuffling and gradient accumulation, on three ranks.
+
+`ZERO_STAGE` is 3 by default.
+"""
 
 import os
 
@@ -15,7 +18,8 @@ import reknit  # reknit
 
 EPOCHS, STEPS_PER_EPOCH, ACCUMULATION, BATCH = 3, 8, 2, 4
 
-deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # This optional extension takes minutes to compile.
+# This optional extension takes minutes to compile.
+deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 deepspeed.init_distributed(dist_backend="gloo")
 torch.manual_seed(0)
 inputs = torch.randn(STEPS_PER_EPOCH * ACCUMULATION * BATCH * dist.get_world_size(), 16)
@@ -35,7 +39,9 @@ config = {
     },
     "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.01, "warmup_num_steps": 20}},
 }
-engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config)
+engine, *_ = deepspeed.initialize(
+    model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config
+)
 torch.manual_seed(dist.get_rank())
 
 epochs, batches = range(EPOCHS), loader

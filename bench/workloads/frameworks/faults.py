@@ -1,7 +1,7 @@
 """Logs the steps of a training script, kills ranks at planned steps, and records the result.
 
-`OUT` is the directory for the records. `KILL_AT` lists the steps after which a rank is killed, each only once.
-Importing this module records the time, so scripts import it after their framework.
+`OUT` is the directory for the records. `KILL_AT` lists the steps after which a rank is killed, each
+only once. Importing this module records the time, so scripts import it after their framework.
 """
 
 import hashlib
@@ -36,7 +36,9 @@ def finish(tensors: Iterable[torch.Tensor]) -> None:
     for tensor in tensors:
         local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
         assert local.isfinite().all()
-        digest.update(local.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes())
+        digest.update(
+            local.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
+        )
     (_out() / f"result-{os.environ.get('RANK', '0')}").write_text(digest.hexdigest()[:16])
     if dist.is_initialized():
         dist.barrier()

@@ -39,7 +39,12 @@ class Regressor(L.LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.net = nn.Sequential(
-            nn.Linear(16, WIDTH), nn.GELU(), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 4)
+            nn.Linear(16, WIDTH),
+            nn.GELU(),
+            nn.Dropout(0.1),
+            nn.Linear(WIDTH, WIDTH),
+            nn.GELU(),
+            nn.Linear(WIDTH, 4),
         )
 
     def training_step(self, batch: list[torch.Tensor]) -> torch.Tensor:

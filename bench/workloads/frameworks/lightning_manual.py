@@ -35,7 +35,9 @@ class Gan(L.LightningModule):
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> None:
         losses = self.generator_loss, self.critic_loss
-        for optimizer, scheduler, loss in zip(self.optimizers(), self.lr_schedulers(), losses, strict=True):
+        for optimizer, scheduler, loss in zip(
+            self.optimizers(), self.lr_schedulers(), losses, strict=True
+        ):
             self.toggle_optimizer(optimizer)
             self.manual_backward(loss(batch[0]))
             optimizer.step()
@@ -45,13 +47,21 @@ class Gan(L.LightningModule):
         step_done(self.current_epoch * STEPS_PER_EPOCH + batch_idx + 1)
 
     def configure_optimizers(self) -> tuple[list, list]:
-        optimizers = [torch.optim.Adam(part.parameters(), 1e-3) for part in (self.generator, self.critic)]
-        return optimizers, [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97) for optimizer in optimizers]
+        optimizers = [
+            torch.optim.Adam(part.parameters(), 1e-3) for part in (self.generator, self.critic)
+        ]
+        return optimizers, [
+            torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97) for optimizer in optimizers
+        ]
 
 
 L.seed_everything(0, verbose=False)
 model = Gan()
-loader = DataLoader(TensorDataset(torch.randn(STEPS_PER_EPOCH * BATCH_SIZE * RANKS, 4).sin()), BATCH_SIZE, shuffle=True)
+loader = DataLoader(
+    TensorDataset(torch.randn(STEPS_PER_EPOCH * BATCH_SIZE * RANKS, 4).sin()),
+    BATCH_SIZE,
+    shuffle=True,
+)
 trainer = L.Trainer(
     accelerator="cpu",
     devices=RANKS,

@@ -1,4 +1,7 @@
-"""The model, the data and the arguments of the Trainer scripts. Environment variables set their sizes."""
+"""The model, the data and the arguments of the Trainer scripts.
+
+Environment variables set their sizes.
+"""
 
 import os
 import time
@@ -30,7 +33,9 @@ class Tokens(torch.utils.data.Dataset):
     """Random sequences, each of which takes `SAMPLE_SECONDS` to load."""
 
     def __init__(self):
-        self.rows = torch.randint(64, (int(os.environ.get("STEPS_PER_EPOCH", "8")) * 4 * WORLD_SIZE, 32))
+        self.rows = torch.randint(
+            64, (int(os.environ.get("STEPS_PER_EPOCH", "8")) * 4 * WORLD_SIZE, 32)
+        )
         self.seconds = float(os.environ.get("SAMPLE_SECONDS", "0"))
 
     def __len__(self):
@@ -50,6 +55,12 @@ def create_model():
     """Return a GPT-2 with its default dropout of 0.1."""
     width = int(os.environ.get("WIDTH", "32"))
     config = GPT2Config(
-        vocab_size=64, n_positions=32, n_embd=width, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0
+        vocab_size=64,
+        n_positions=32,
+        n_embd=width,
+        n_layer=2,
+        n_head=2,
+        bos_token_id=0,
+        eos_token_id=0,
     )
     return GPT2LMHeadModel(config)

@@ -7,7 +7,9 @@ from transformers import Trainer, TrainingArguments, set_seed
 import reknit.transformers  # reknit
 
 set_seed(0)
-trainer = Trainer(create_model(), TrainingArguments(**ARGUMENTS), train_dataset=Tokens(), callbacks=[Faults()])
+trainer = Trainer(
+    create_model(), TrainingArguments(**ARGUMENTS), train_dataset=Tokens(), callbacks=[Faults()]
+)
 reknit.transformers.attach(trainer)  # reknit
 trainer.train()
 finish(trainer.model.state_dict().values())

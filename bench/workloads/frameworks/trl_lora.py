@@ -13,7 +13,9 @@ import reknit.transformers  # reknit
 
 set_seed(0)
 words = json.__doc__.split()
-texts = Dataset.from_dict({"text": [" ".join(words[start : start + 4]) for start in range(8 * 4 * WORLD_SIZE)]})
+texts = Dataset.from_dict(
+    {"text": [" ".join(words[start : start + 4]) for start in range(8 * 4 * WORLD_SIZE)]}
+)
 trainer = SFTTrainer(
     "distilbert/distilgpt2",
     SFTConfig(**ARGUMENTS, bf16=False, max_length=12),

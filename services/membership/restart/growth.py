@@ -1,7 +1,8 @@
 """Decides when a job in restart mode restarts in order to use more nodes. All functions are pure.
 
-Each second that a change of nodes costs adds ``--grow-after`` seconds to a *backoff*, which only training reduces. The
-job grows when no backoff remains. All times are on the broker's clock. See docs/design/resizing.md.
+Each second that a change of nodes costs adds ``--grow-after`` seconds to a *backoff*, which only
+training reduces. The job grows when no backoff remains. All times are on the broker's clock. See
+docs/design/resizing.md.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ from reknit.events import (
 from reknit.services.membership.quarantine import SLACK
 from reknit.services.membership.state import Attempt, Growth, LogState
 
-MAX_COST = 3600.0  # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
-MAX_ARRIVAL_WINDOW = 30.0  # Limits the seconds for which a job with slow restarts waits for one more node.
+# The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
+MAX_COST = 3600.0
+# Limits the seconds for which a job with slow restarts waits for one more node.
+MAX_ARRIVAL_WINDOW = 30.0
 ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this many windows.
 _MAX_DOUBLINGS = 12  # Even a cost of one second then exceeds `MAX_COST`.
 
@@ -46,7 +49,9 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
     else:
         growth = _with_event(after, attempt, event, at)
         if attempt is not previous and previous.is_running and not attempt.is_running:
-            idle_seconds = min((e.idle_seconds for e in attempt.exits.values() if e.idle_seconds), default=0.0)
+            idle_seconds = min(
+                (e.idle_seconds for e in attempt.exits.values() if e.idle_seconds), default=0.0
+            )
             growth = replace(growth, stopped_at=at - idle_seconds)
         if after.attempts.dead_agents != before.attempts.dead_agents:
             growth = _without(growth, attempt, after.attempts.dead_agents)
@@ -56,7 +61,9 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
 def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) -> Growth:
     growth = log_state.growth
     match event:
-        case MilestoneReached(run=log_state.run, generation=attempt.generation, milestone="first_step"):
+        case MilestoneReached(
+            run=log_state.run, generation=attempt.generation, milestone="first_step"
+        ):
             growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
         case AgentJoined(run=log_state.run, again=False):
             first = at
@@ -70,25 +77,37 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             if event.awaiting or event.retry_at is not None:
                 growth = replace(growth, has_waited=True)
             if event.planned and at >= backoff_end(log_state, attempt):
-                # The exits may revise the training time, but a restart for new nodes must still admit them.
+                # The exits may revise the training time, but a restart for new nodes must still
+                # admit them.
                 growth = replace(growth, is_flapping=False)
         case JobScaled(alert="") | JobRestartRequested(run=log_state.run):
             growth = replace(growth, requested=_spares(log_state, attempt))
         case DrainRequested(replace=False) if event.is_manual or event.alert:
-            growth = replace(growth, requested=_spares(log_state, attempt), new_nodes=growth.new_nodes - {event.target})
+            growth = replace(
+                growth,
+                requested=_spares(log_state, attempt),
+                new_nodes=growth.new_nodes - {event.target},
+            )
         case GrowthDeferred(run=log_state.run, generation=attempt.generation):
             growth = replace(growth, announced=event, announcements=growth.announcements + 1)
     return growth
 
 
 def _spares(log_state: LogState, attempt: Attempt) -> frozenset[str]:
-    return frozenset(name for name, node in log_state.nodes.items() if not node.left) - attempt.nodes
+    return (
+        frozenset(name for name, node in log_state.nodes.items() if not node.left) - attempt.nodes
+    )
 
 
 def _without(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
     departed = growth.departed | attempt.nodes.intersection(nodes)
     stable_spares = growth.stable_spares.difference(nodes)
-    return replace(growth, departed=departed, stable_spares=stable_spares, requested=growth.requested.difference(nodes))
+    return replace(
+        growth,
+        departed=departed,
+        stable_spares=stable_spares,
+        requested=growth.requested.difference(nodes),
+    )
 
 
 def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Growth:
@@ -98,7 +117,8 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
     admitted = attempt.nodes - survivors
     downtime = None
     if admitted or survivors != previous.nodes or previous.rejection is not None:
-        # The time for which a job cannot run at all, for example in a scheduler's queue, is not the cost of a resize.
+        # The time for which a job cannot run at all, for example in a scheduler's queue, is not the
+        # cost of a resize.
         downtime = 0.0
         if survivors and not settled.has_waited and settled.stopped_at is not None:
             downtime = max(0.0, attempt.started_at - settled.stopped_at)
@@ -111,7 +131,8 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
         is_flapping=settled.is_flapping,
         requested=settled.requested - attempt.nodes,
         downtime=downtime,
-        # Some restrictions expire with the next step, so the ranks may reject the same growth repeatedly.
+        # Some restrictions expire with the next step, so the ranks may reject the same growth
+        # repeatedly.
         cost_factor=1 if previous.rejection is None else 2**settled.rejections,
     )
 
@@ -131,11 +152,14 @@ def _settle(log_state: LogState, attempt: Attempt) -> Growth:
     """Subtract the training time of an attempt that has ended from the backoff."""
     growth = log_state.growth
     is_flapping = growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
-    duration = 0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - attempt.started_at)
+    duration = (
+        0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - attempt.started_at)
+    )
     if not growth.has_stepped and attempt.worked_seconds:
         growth = replace(growth, setup_seconds=max(0.0, duration - attempt.worked_seconds))
     elif not growth.has_stepped and is_flapping and attempt.exits:
-        # Without this lower bound, a flapping node could interrupt every attempt before its setup has been measured.
+        # Without this lower bound, a flapping node could interrupt every attempt before its setup
+        # has been measured.
         growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
     remaining = _total_backoff(log_state, growth) - max(0.0, duration - growth.setup_seconds)
     if remaining <= 0:
@@ -148,12 +172,16 @@ def _total_backoff(log_state: LogState, growth: Growth) -> float:
     assert log_state.spec is not None
     cost = 0.0 if growth.downtime is None else growth.downtime + growth.setup_seconds
     return min(
-        growth.backoff + log_state.spec.grow_after * cost * growth.cost_factor, log_state.spec.grow_after * MAX_COST
+        growth.backoff + log_state.spec.grow_after * cost * growth.cost_factor,
+        log_state.spec.grow_after * MAX_COST,
     )
 
 
 def _arrival_window(log_state: LogState) -> float:
-    """Return the seconds to wait for one more node. A wait that is shorter than a restart can save that restart."""
+    """Return the seconds to wait for one more node.
+
+    A wait that is shorter than a restart can save that restart.
+    """
     assert log_state.spec is not None
     restart_seconds = log_state.growth.setup_seconds if log_state.spec.grow_after else 0.0
     return max(log_state.spec.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
@@ -176,7 +204,9 @@ def backoff_end(log_state: LogState, attempt: Attempt) -> float:
     return attempt.started_at + setup_seconds + backoff
 
 
-def deferral(log_state: LogState, attempt: Attempt, waiting: Collection[str], now: float) -> GrowthDeferred | None:
+def deferral(
+    log_state: LogState, attempt: Attempt, waiting: Collection[str], now: float
+) -> GrowthDeferred | None:
     """Return why a running attempt does not restart for the waiting nodes yet, or ``None`` if it may."""
     growth = log_state.growth
     is_resizing = bool(attempt.plan.layout or attempt.plan.requests)
@@ -189,9 +219,13 @@ def deferral(log_state: LogState, attempt: Attempt, waiting: Collection[str], no
         duration = f"{backoff:.0f} s"
         if _awaits_first_step(log_state):
             duration = f"about {duration} after its next step"
-        reason = f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
+        reason = (
+            f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
+        )
         known_end = None if _awaits_first_step(log_state) else until
-        return GrowthDeferred(log_state.run, attempt.generation, tuple(sorted(waiting)), reason, known_end)
+        return GrowthDeferred(
+            log_state.run, attempt.generation, tuple(sorted(waiting)), reason, known_end
+        )
     if growth.arrivals is None or _is_full(log_state, len(attempt.nodes) + len(waiting)):
         return None
     first, latest = growth.arrivals
@@ -203,7 +237,9 @@ def deferral(log_state: LogState, attempt: Attempt, waiting: Collection[str], no
     return GrowthDeferred(log_state.run, attempt.generation, tuple(sorted(waiting)), reason, until)
 
 
-def deferral_of_targets(log_state: LogState, proposed: TargetsSet, now: float) -> GrowthDeferred | None:
+def deferral_of_targets(
+    log_state: LogState, proposed: TargetsSet, now: float
+) -> GrowthDeferred | None:
     """Return why the ranks of an earlier ``reknit scale`` are not moved to new nodes yet, or ``None`` if they may."""
     attempt = log_state.attempts.latest
     is_scaled_by_user = log_state.scaled is not None and not log_state.scaled_for
@@ -222,10 +258,13 @@ def _is_full(log_state: LogState, nodes: int) -> bool:
 def withheld_nodes(log_state: LogState) -> set[str]:
     """Return the nodes that the next attempt should not use, because a new node has left during the backoff.
 
-    A restart normally admits all waiting nodes. A flapping node would then return in each restart that it has caused.
+    A restart normally admits all waiting nodes. A flapping node would then return in each restart
+    that it has caused.
     """
     attempt = log_state.attempts.latest
     if attempt is None or attempt.is_running or not _settle(log_state, attempt).is_flapping:
         return set()
-    trusted = _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested
+    trusted = (
+        _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested
+    )
     return log_state.nodes.keys() - trusted

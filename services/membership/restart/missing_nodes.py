@@ -1,4 +1,6 @@
-"""Decides how long a job in restart mode waits for nodes that are unresponsive or absent. All functions are pure.
+"""Decides how long a job in restart mode waits for nodes that are unresponsive or absent.
+
+All functions are pure.
 
 See docs/design/disturbances.md.
 """
@@ -19,20 +21,29 @@ from reknit.services.membership.topology import natural_sort_key
 from . import node_selection
 
 SUSPECT_AFTER = 2.0
-"""Seconds without heartbeats after which a node is lost if that cannot cause an additional restart."""
-RETURN_TIMEOUT = 150.0
-"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new processes.
-
-This exceeds the time for which an agent waits for the killed children of its ranks to release their devices.
+"""Seconds without heartbeats after which a node is lost if that cannot cause an additional
+restart.
 """
-_RECONNECT_SECONDS = 10.0  # The time that a node has to reconnect after all heartbeats were interrupted.
+RETURN_TIMEOUT = 150.0
+"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new
+processes.
+
+This exceeds the time for which an agent waits for the killed children of its ranks to release their
+devices.
+"""
+# The time that a node has to reconnect after all heartbeats were interrupted.
+_RECONNECT_SECONDS = 10.0
 _MAX_NAMES = 8
 
 
 def live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the nodes that respond and may run ranks."""
-    staying = {name for name, node in log_state.nodes.items() if not node.left and not node.draining}
-    wanted = {name for name in staying - log_state.attempts.unhealthy if log_state.targets.get(name, 1)}
+    staying = {
+        name for name, node in log_state.nodes.items() if not node.left and not node.draining
+    }
+    wanted = {
+        name for name in staying - log_state.attempts.unhealthy if log_state.targets.get(name, 1)
+    }
     return {name for name in wanted if not node_is_gone(local, name, now)}
 
 
@@ -49,7 +60,10 @@ def unresponsive_nodes(log_state: LogState, local: LocalObservations, now: float
 
 
 def _lags_behind(local: LocalObservations, node: str) -> bool:
-    """Return whether other nodes have sent later heartbeats. Unlike a timeout, this survives a pause of the service."""
+    """Return whether other nodes have sent later heartbeats.
+
+    Unlike a timeout, this survives a pause of the service.
+    """
     window = local.streams.get(node_key(node))
     if window is None or not window.intervals:
         return False
@@ -59,7 +73,8 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
 def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the nodes that count toward the minimum of ``--nnodes``."""
     usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
-    # An agent can send heartbeats although it never starts a process, for example if an import hangs.
+    # An agent can send heartbeats although it never starts a process, for example if an import
+    # hangs.
     if local.idle_since is not None and now - local.idle_since > RETURN_TIMEOUT:
         usable.intersection_update(log_state.attempts.ready)
     return usable - log_state.attempts.dead_agents
@@ -69,35 +84,50 @@ def _unresponsive_holders(log_state: LogState, local: LocalObservations, now: fl
     unresponsive = unresponsive_nodes(log_state, local, now)
     if not unresponsive:
         return set()
-    return snapshot_holders(log_state, local, _joined_nodes(log_state) - unresponsive) & unresponsive
+    return (
+        snapshot_holders(log_state, local, _joined_nodes(log_state) - unresponsive) & unresponsive
+    )
 
 
 def _joined_nodes(log_state: LogState) -> set[str]:
-    return {name for name, node in log_state.nodes.items() if not node.left} - log_state.attempts.dead_agents
+    return {
+        name for name, node in log_state.nodes.items() if not node.left
+    } - log_state.attempts.dead_agents
 
 
 def delays_final_save(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether a failing run waits for unresponsive nodes, because it cannot save its snapshot without them."""
     assert log_state.spec is not None
-    if local.missing_since is None or now - local.missing_since >= log_state.spec.unresponsive_timeout:
+    if (
+        local.missing_since is None
+        or now - local.missing_since >= log_state.spec.unresponsive_timeout
+    ):
         return False
     return bool(_unresponsive_holders(log_state, local, now))
 
 
-def snapshot_holders(log_state: LogState, local: LocalObservations, present: Collection[str]) -> set[str]:
+def snapshot_holders(
+    log_state: LogState, local: LocalObservations, present: Collection[str]
+) -> set[str]:
     """Return the nodes of the latest attempt that hold a part of the latest snapshot which the present nodes lack."""
     attempt = log_state.attempts.latest
     known_parts = {part for parts in local.snapshot_parts.values() for part in parts}
     if attempt is None or not known_parts:
         return set()
     latest_generation = max(generation for generation, _ in known_parts)
-    needed = {(generation, rank) for generation, rank in known_parts if generation == latest_generation}
+    needed = {
+        (generation, rank) for generation, rank in known_parts if generation == latest_generation
+    }
     if latest_generation == attempt.generation:
         needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
     for node in present:
         needed.difference_update(local.snapshot_parts.get(node, ()))
     # A service that has restarted during the outage does not know what the absent nodes hold.
-    return {node for node in attempt.nodes if needed.intersection(local.snapshot_parts.get(node, needed))}
+    return {
+        node
+        for node in attempt.nodes
+        if needed.intersection(local.snapshot_parts.get(node, needed))
+    }
 
 
 def snapshot_spares(
@@ -111,7 +141,11 @@ def snapshot_spares(
     holders = attempt.nodes | {node for node, parts in local.snapshot_parts.items() if parts}
     staying = {node for node in _joined_nodes(log_state) if not log_state.nodes[node].draining}
     spares = (holders & staying).difference(selected, unresponsive_nodes(log_state, local, now))
-    return tuple((node, address) for node in sorted(spares) if (address := local.snapshot_addresses.get(node)))
+    return tuple(
+        (node, address)
+        for node in sorted(spares)
+        if (address := local.snapshot_addresses.get(node))
+    )
 
 
 def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -142,7 +176,8 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
     if not node_selection.can_run(log_state, live, now + local.ahead):
         counts = node_selection.rank_counts(log_state, sorted(live))
         limits = log_state.attempts.size_limits
-        # The error at a smaller size matters more than the reason for which some nodes would be spares.
+        # The error at a smaller size matters more than the reason for which some nodes would be
+        # spares.
         largest = node_selection.select(log_state, counts, sizes.without_failures(limits))
         cause = node_selection.reason_against(log_state, largest or counts, limits)
         return f"a usable number of nodes ({len(live)} present: {_names(live)}; {cause})"
@@ -153,7 +188,9 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
 
 def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether the nodes that could run ranks give no size that is both permitted and usable."""
-    return not node_selection.can_run(log_state, usable_nodes(log_state, local, now), now + local.ahead)
+    return not node_selection.can_run(
+        log_state, usable_nodes(log_state, local, now), now + local.ahead
+    )
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -175,7 +212,9 @@ def has_timed_out(log_state: LogState, local: LocalObservations, now: float) -> 
     return has_too_few_nodes(log_state, local, now)
 
 
-def lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, now: float) -> list[Evidence]:
+def lost_nodes(
+    log_state: LogState, local: LocalObservations, attempt: Attempt, now: float
+) -> list[Evidence]:
     """Return the evidence against each node that has running ranks, and for which the job no longer waits."""
     assert log_state.spec is not None
     if is_cut_off(local, now):
@@ -197,7 +236,8 @@ def lost_nodes(log_state: LogState, local: LocalObservations, attempt: Attempt, 
 
 def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:
     window = local.streams.get(node_key(node))
-    # An interruption of all heartbeats restarts the timeouts. That must not postpone a long one again and again.
+    # An interruption of all heartbeats restarts the timeouts. That must not postpone a long one
+    # again and again.
     if window is not None and window.intervals and now - window.last_received >= timeout:
         timeout = min(timeout, _RECONNECT_SECONDS)
     return node_is_gone(local, node, now, at_least=timeout)
@@ -209,4 +249,7 @@ def _names(nodes: Collection[str]) -> str:
 
 def describe_timeout(seconds: float, awaited: str | None) -> str:
     """Return why a run ends after its wait for nodes has timed out."""
-    return f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise --rdzv-conf join_timeout"
+    return (
+        f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise "
+        "--rdzv-conf join_timeout"
+    )

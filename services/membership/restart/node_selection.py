@@ -19,7 +19,10 @@ from reknit.services.membership.topology import natural_sort_key
 
 
 def permitted_node_counts(log_state: LogState) -> Sequence[int]:
-    """Return the numbers of nodes that may run ranks, in ascending order. ``reknit scale`` may exceed a range."""
+    """Return the numbers of nodes that may run ranks, in ascending order.
+
+    ``reknit scale`` may exceed a range.
+    """
     spec = log_state.spec
     assert spec is not None
     if log_state.scaled is None or spec.node_counts:
@@ -31,7 +34,11 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
 def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
     """Return the number of ranks that each of some nodes is expected to run in the next attempt."""
     attempts = log_state.attempts
-    latest = {node: len(workers) for node, workers in attempts.latest.index.workers.items()} if attempts.latest else {}
+    latest = (
+        {node: len(workers) for node, workers in attempts.latest.index.workers.items()}
+        if attempts.latest
+        else {}
+    )
     ready = {node: len(report.members) for node, report in attempts.ready.items()}
     known = {**latest, **log_state.targets, **ready}
     return {node: known.get(node, log_state.nodes[node].nproc) for node in nodes}
@@ -40,7 +47,8 @@ def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
 def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
     """Return the nodes that give the largest usable size with their numbers of ranks, or nothing if there is none.
 
-    A size that has failed only on a new node remains usable without that node, because the node may be faulty.
+    A size that has failed only on a new node remains usable without that node, because the node may
+    be faulty.
     """
     selected = _select_largest(log_state, counts, limits)
     suspects = {failed.node for failed in limits.failed if failed.node is not None}
@@ -49,11 +57,15 @@ def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -
         return selected
     trusted = {node: count for node, count in counts.items() if node not in suspects}
     unexplained = tuple(failed for failed in limits.failed if failed.node not in suspects)
-    without_suspects = _select_largest(log_state, trusted, msgspec.structs.replace(limits, failed=unexplained))
+    without_suspects = _select_largest(
+        log_state, trusted, msgspec.structs.replace(limits, failed=unexplained)
+    )
     return max(without_suspects, selected, key=lambda nodes: sum(nodes.values()))
 
 
-def _select_largest(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
+def _select_largest(
+    log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
+) -> dict[str, int]:
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
     if not permitted:
@@ -65,22 +77,32 @@ def _select_largest(log_state: LogState, counts: Mapping[str, int], limits: Size
     return select_size(log_state, counts, usable)
 
 
-def select_size(log_state: LogState, counts: Mapping[str, int], candidates: Iterable[int]) -> dict[str, int]:
+def select_size(
+    log_state: LogState, counts: Mapping[str, int], candidates: Iterable[int]
+) -> dict[str, int]:
     """Return the nodes that give the first possible one of some world sizes, or nothing if none is possible."""
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
-    if len(set(counts.values())) == 1:  # Equal nodes need no table, whose size is cubic in the number of nodes.
+    # Equal nodes need no table, whose size is cubic in the number of nodes.
+    if len(set(counts.values())) == 1:
         numbers = {number * counts[nodes[0]]: number for number in permitted}
         needed = next((numbers[size] for size in candidates if size in numbers), 0)
         return {node: counts[node] for node in nodes[:needed]}
     sums = _subset_sums(tuple(counts[node] for node in nodes))
     all_sums = functools.reduce(operator.or_, (sums[0][number] for number in permitted), 0)
     reachable = (size for size in candidates if _has_bit(all_sums, size))
-    possible = ((size, number) for size in reachable for number in permitted if _has_bit(sums[0][number], size))
+    possible = (
+        (size, number)
+        for size in reachable
+        for number in permitted
+        if _has_bit(sums[0][number], size)
+    )
     missing_ranks, missing_nodes = next(possible, (0, 0))
     selected = {}
     for index, node in enumerate(nodes):
-        if missing_nodes and _has_bit(sums[index + 1][missing_nodes - 1], missing_ranks - counts[node]):
+        if missing_nodes and _has_bit(
+            sums[index + 1][missing_nodes - 1], missing_ranks - counts[node]
+        ):
             selected[node] = counts[node]
             missing_ranks -= counts[node]
             missing_nodes -= 1
@@ -107,7 +129,9 @@ def _subset_sums(counts: tuple[int, ...]) -> list[list[int]]:
     rows = [[1] + [0] * len(counts)]
     for count in reversed(counts):
         rest = rows[-1]
-        rows.append([1] + [rest[number] | rest[number - 1] << count for number in range(1, len(rest))])
+        rows.append(
+            [1] + [rest[number] | rest[number - 1] << count for number in range(1, len(rest))]
+        )
     return rows[::-1]
 
 
@@ -117,7 +141,9 @@ def _has_bit(bits: int, position: int) -> bool:
 
 def last_resort(limits: SizeLimits) -> SizeLimits:
     """Return the limits of a job that would otherwise wait, and therefore retries failures that may be transient."""
-    return msgspec.structs.replace(limits, failed=tuple(failed for failed in limits.failed if failed.is_persistent))
+    return msgspec.structs.replace(
+        limits, failed=tuple(failed for failed in limits.failed if failed.is_persistent)
+    )
 
 
 def can_run(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
@@ -138,10 +164,15 @@ def could_ever_run(log_state: LogState) -> bool:
         if number in permitted:
             possible |= sums
     limits = sizes.without_failures(log_state.attempts.size_limits)
-    return any(_has_bit(possible, size) and sizes.is_usable(limits, size) for size in range(1, possible.bit_length()))
+    return any(
+        _has_bit(possible, size) and sizes.is_usable(limits, size)
+        for size in range(1, possible.bit_length())
+    )
 
 
-def reason_against(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> str | None:
+def reason_against(
+    log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
+) -> str | None:
     """Return why the job cannot use all of some nodes, apart from those beyond its maximum, or None if it can."""
     assert log_state.spec is not None
     permitted = permitted_node_counts(log_state)
@@ -154,8 +185,9 @@ def reason_against(log_state: LogState, counts: Mapping[str, int], limits: SizeL
 def in_rank_order(selected: Sequence[NodeReady], previous: Sequence[Member]) -> list[NodeReady]:
     """Return the selected nodes in the order of their ranks.
 
-    Nodes of the previous attempt keep their position, and a new node takes the position of a missing one, so that
-    ranks stay on their nodes if the size is unchanged. ``--node-rank`` takes precedence.
+    Nodes of the previous attempt keep their position, and a new node takes the position of a
+    missing one, so that ranks stay on their nodes if the size is unchanged. ``--node-rank`` takes
+    precedence.
     """
     by_name = {report.node: report for report in selected}
     before = list(dict.fromkeys(member.node for member in previous))

@@ -10,7 +10,8 @@ from reknit.services.membership.state import Attempt, StepRange
 PROGRESS_SECONDS = 3600.0
 """Seconds after which an attempt has made progress if its steps cannot tell.
 
-A deadlock lasts until a collective times out, so this must exceed torch's default timeouts (at most 30 minutes).
+A deadlock lasts until a collective times out, so this must exceed torch's default timeouts (at most
+30 minutes).
 """
 
 
@@ -40,9 +41,11 @@ def made_progress(attempt: Attempt, previous_failure: StepRange | None, seconds:
         return ran_long and not failed_in_setup
     if previous_failure is None:
         return reached.slowest > 0
-    # The other ranks stop before or after the failing rank, depending on timing. The step of a deterministic failure
-    # is within the range of every attempt, so ranges that overlap are never progress.
+    # The other ranks stop before or after the failing rank, depending on timing. The step of a
+    # deterministic failure is within the range of every attempt, so ranges that overlap are never
+    # progress.
     if reached.slowest > previous_failure.fastest:
         return True
-    # A job that has lost its snapshots can need a long time to return to the step of the previous failure.
+    # A job that has lost its snapshots can need a long time to return to the step of the previous
+    # failure.
     return ran_long and reached.fastest < previous_failure.slowest

@@ -18,7 +18,14 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             attempt = replace(attempt, planned=event.reason)
         # The operator may have removed the cause of the earlier failures.
         attempt = replace(attempt, retry_pause=0.0)
-        return replace(attempts, latest=attempt, last_signature="", restarts_without_progress=0, series=None)
-    if isinstance(event, HistoryChanged) and event.run == run and event.request.rollback_to is not None:
-        return replace(attempts, last_steps=None)  # Progress no longer requires the steps of the abandoned history.
+        return replace(
+            attempts, latest=attempt, last_signature="", restarts_without_progress=0, series=None
+        )
+    if (
+        isinstance(event, HistoryChanged)
+        and event.run == run
+        and event.request.rollback_to is not None
+    ):
+        # Progress no longer requires the steps of the abandoned history.
+        return replace(attempts, last_steps=None)
     return attempts

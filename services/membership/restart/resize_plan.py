@@ -1,11 +1,15 @@
 """Lets the nodes of a job in restart mode prepare their standbys for a planned resize, while the ranks still train.
 
-1. A node joins, or an agent publishes ``node.resizing`` instead of stopping its ranks for a drain or a new target.
+1. A node joins, or an agent publishes ``node.resizing`` instead of stopping its ranks for a drain
+   or a new target.
 2. ``world.planned`` announces the next layout.
-3. Each node of that layout starts standbys with their future ranks, and publishes ``node.prepared``.
-4. ``world.planned`` with ``ready`` lets the agents of step 1 proceed. For a join, the service stops the ranks itself.
+3. Each node of that layout starts standbys with their future ranks, and publishes
+   ``node.prepared``.
+4. ``world.planned`` with ``ready`` lets the agents of step 1 proceed. For a join, the service stops
+   the ranks itself.
 
-The layout is only a prediction. If the next attempt differs from it, its ranks import their packages again.
+The layout is only a prediction. If the next attempt differs from it, its ranks import their
+packages again.
 """
 
 from __future__ import annotations
@@ -27,18 +31,27 @@ def apply(attempt: Attempt, event: ResizePlanned | NodePrepared | NodeResizing) 
         plan = dataclasses.replace(plan, requests=put(plan.requests, event.node, event.ranks))
     elif isinstance(event, ResizePlanned):
         prepared = plan.prepared if event.layout == plan.layout else frozenset()
-        plan = ResizePlan(plan.requests, event.layout, prepared, event.ready, plan.announcements + 1)
+        plan = ResizePlan(
+            plan.requests, event.layout, prepared, event.ready, plan.announcements + 1
+        )
     elif event.layout == plan.layout:
         plan = dataclasses.replace(plan, prepared=plan.prepared | {event.node})
     return dataclasses.replace(attempt, plan=plan)
 
 
-def candidates(attempt: Attempt, waiting: Sequence[NodeReady], live: Collection[str]) -> dict[str, int]:
+def candidates(
+    attempt: Attempt, waiting: Sequence[NodeReady], live: Collection[str]
+) -> dict[str, int]:
     """Return the number of ranks of each node that could take part in the next attempt."""
     # A node of the plan is briefly not ready while it replaces its idle processes with standbys.
     planned = {node: ranks for node, ranks in attempt.plan.layout if node in live}
     running = collections.Counter(member.node for member in attempt.members)
-    counts = {**planned, **{report.node: len(report.members) for report in waiting}, **running, **attempt.plan.requests}
+    counts = {
+        **planned,
+        **{report.node: len(report.members) for report in waiting},
+        **running,
+        **attempt.plan.requests,
+    }
     return {node: ranks for node, ranks in counts.items() if ranks}
 
 

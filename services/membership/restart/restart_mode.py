@@ -3,11 +3,14 @@
 A run in restart mode is a sequence of attempts. Each attempt passes through these steps:
 
 1. Agents publish ``node.ready`` when they have an idle process for each of their ranks.
-2. When enough nodes are ready, a running ``world.changed`` assigns the ranks, and the agents start them.
-3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all ranks.
-4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means that the order in
-   which a failure and its consequences were reported does not matter.
-5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State`` before they exit.
+2. When enough nodes are ready, a running ``world.changed`` assigns the ranks, and the agents start
+   them.
+3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all
+   ranks.
+4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means
+   that the order in which a failure and its consequences were reported does not matter.
+5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State``
+   before they exit.
 
 See docs/design/restart-mode.md.
 """
@@ -58,12 +61,22 @@ from reknit.services.membership.state import (
     put,
 )
 
-from . import growth, health, missing_nodes, node_selection, requested_restarts, resize_plan, rollbacks, world_sizes
+from . import (
+    growth,
+    health,
+    missing_nodes,
+    node_selection,
+    requested_restarts,
+    resize_plan,
+    rollbacks,
+    world_sizes,
+)
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
 from .progress import made_progress, steps_reached
 from .root_cause import hang_failure, root_cause
 
-_ANNOUNCE_AFTER = 1.0  # Seconds without enough ready nodes before the service publishes what it is waiting for.
+# Seconds without enough ready nodes before the service publishes what it is waiting for.
+_ANNOUNCE_AFTER = 1.0
 _MAX_NAMES = 8
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
@@ -73,7 +86,10 @@ Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlann
 
 
 def apply(log_state: LogState, event: Event, seq: int) -> LogState:
-    """Update the restart-mode state of a job with one event. Return the same object if the event has no effect."""
+    """Update the restart-mode state of a job with one event.
+
+    Return the same object if the event has no effect.
+    """
     if not log_state.open or log_state.mode == "ring":
         return log_state
     before = log_state.attempts.latest
@@ -90,12 +106,14 @@ def apply(log_state: LogState, event: Event, seq: int) -> LogState:
     attempts = world_sizes.apply(attempts, event, log_state.run)
     if attempts is log_state.attempts:
         return log_state
-    log_state, attempt = dataclasses.replace(log_state, attempts=attempts), attempts.latest
+    log_state = dataclasses.replace(log_state, attempts=attempts)
+    attempt = attempts.latest
     if before is None or attempt is None or attempt.is_running:
         return log_state
     if before.is_running:
         log_state = _record_progress(log_state, attempt)
-    # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs their last steps.
+    # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs
+    # their last steps.
     if attempt.failure is not None and (before.is_running or before.failure is None):
         log_state = _handle_failure(log_state, attempt, attempt.failure)
     return log_state
@@ -109,7 +127,9 @@ def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState
         restarts_without_progress=world.restarts_without_progress,
         rollbacks=Rollbacks(world.numerical_checks),
     )
-    return dataclasses.replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
+    return dataclasses.replace(
+        log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts)
+    )
 
 
 def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
@@ -117,19 +137,31 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
     match event:
         case NodeReady(run=log_state.run):
             attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
-            attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
-            attempts = dataclasses.replace(attempts, ready_seqs=put(attempts.ready_seqs, event.node, seq))
+            attempts = dataclasses.replace(
+                attempts, dead_agents=attempts.dead_agents - {event.node}
+            )
+            attempts = dataclasses.replace(
+                attempts, ready_seqs=put(attempts.ready_seqs, event.node, seq)
+            )
             return dataclasses.replace(attempts, ready=put(attempts.ready, event.node, event))
         case AgentJoined(run=log_state.run, again=False):
-            attempts = dataclasses.replace(attempts, dead_agents=attempts.dead_agents - {event.node})
+            attempts = dataclasses.replace(
+                attempts, dead_agents=attempts.dead_agents - {event.node}
+            )
             return _record_node_exit(attempts, event.node, "its agent was restarted")
         case AgentLeft() if log_state.has_left(event.node):
             return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
         case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
             attempts = dataclasses.replace(attempts, awaiting=event.awaiting)
-            return _begin(log_state, attempts, event) if event.status == "running" else _stopping(attempts, event)
+            return (
+                _begin(log_state, attempts, event)
+                if event.status == "running"
+                else _stopping(attempts, event)
+            )
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
-            attempts = dataclasses.replace(attempts, latest=resize_plan.apply(attempts.latest, event))
+            attempts = dataclasses.replace(
+                attempts, latest=resize_plan.apply(attempts.latest, event)
+            )
         case WorkerLeaving() | WorkerExited():
             return _worker_reported(attempts, event)
         case NumericalFaultReported(run=log_state.run):
@@ -140,7 +172,10 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
 
 
 def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
-    """Record that an agent's port has refused a connection. The kernel kills the ranks of an agent that has died."""
+    """Record that an agent's port has refused a connection.
+
+    The kernel kills the ranks of an agent that has died.
+    """
     attempts = log_state.attempts
     for name, node in log_state.nodes.items():
         if node.liveness == address:
@@ -168,8 +203,11 @@ def _begin(log_state: LogState, attempts: Attempts, world: WorldChanged) -> Atte
 def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
-    # If a node's processes changed while this event was being published, its agent does not start them.
-    outdated = {m.node: f"the processes on {m.node} have changed" for m in members if m.node not in used}
+    # If a node's processes changed while this event was being published, its agent does not start
+    # them.
+    outdated = {
+        m.node: f"the processes on {m.node} have changed" for m in members if m.node not in used
+    }
     planned = next(iter(outdated.values()), "")
     attempt = Attempt(
         world.generation,
@@ -183,14 +221,23 @@ def _started(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
 
 
 def _inherited(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
-    """Record an attempt from an earlier event log. It must restart, because the exits of its ranks may be lost."""
+    """Record an attempt from an earlier event log.
+
+    It must restart, because the exits of its ranks may be lost.
+    """
     reason = "the event log was lost"
     lost = {member.node: reason for member in world.members}
     attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
     # An agent that has missed the start of this attempt starts it now.
-    ready = {node: report for node, report in attempts.ready.items() if set(report.members).isdisjoint(world.members)}
+    ready = {
+        node: report
+        for node, report in attempts.ready.items()
+        if set(report.members).isdisjoint(world.members)
+    }
     attempts = world_sizes.inherit(attempts, attempt, world)
-    return dataclasses.replace(attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks))
+    return dataclasses.replace(
+        attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks)
+    )
 
 
 def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
@@ -203,15 +250,20 @@ def _stopping(attempts: Attempts, world: WorldChanged) -> Attempts:
         attempt = dataclasses.replace(attempt, retry_at=world.retry_at)
     lost = {**attempt.lost, **{evidence.about: evidence.detail for evidence in world.evidence}}
     planned = attempt.planned or (world.reason if world.planned else "")
-    return dataclasses.replace(attempts, latest=dataclasses.replace(attempt, stopping=True, lost=lost, planned=planned))
+    return dataclasses.replace(
+        attempts, latest=dataclasses.replace(attempt, stopping=True, lost=lost, planned=planned)
+    )
 
 
 def _worker_reported(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
     process = event.worker, event.incarnation
     ready = attempts.ready
-    # Only running ranks announce that they leave, so only an exit can affect the idle processes of a node.
+    # Only running ranks announce that they leave, so only an exit can affect the idle processes of
+    # a node.
     report = ready.get(event.node) if isinstance(event, WorkerExited) else None
-    if report is not None and any((member.worker, member.incarnation) == process for member in report.members):
+    if report is not None and any(
+        (member.worker, member.incarnation) == process for member in report.members
+    ):
         ready = {node: other for node, other in ready.items() if other is not report}
     attempt = attempts.latest
     if attempt is not None and attempt.rank_of(*process) is not None:
@@ -226,13 +278,22 @@ def _reason_to_stop(event: WorkerLeaving | WorkerExited) -> str:
     """Return why an event stops an attempt in which nothing has failed, or an empty string if it does not."""
     if isinstance(event, WorkerLeaving):
         return event.reason
-    # An agent that has not yet received the ranks' assignment stops its idle processes without `worker.leaving`.
-    return f"node {event.node} stopped its processes during the start" if event.expected and event.code else ""
+    # An agent that has not yet received the ranks' assignment stops its idle processes without
+    # `worker.leaving`.
+    return (
+        f"node {event.node} stopped its processes during the start"
+        if event.expected and event.code
+        else ""
+    )
 
 
 def _record_failure(attempts: Attempts, failure: WorkerFailed) -> Attempts:
     attempt = attempts.latest
-    if attempt is None or attempt.failure is not None or attempt.rank_of(failure.worker, failure.incarnation) is None:
+    if (
+        attempt is None
+        or attempt.failure is not None
+        or attempt.rank_of(failure.worker, failure.incarnation) is None
+    ):
         return attempts
     return dataclasses.replace(attempts, latest=dataclasses.replace(attempt, failure=failure))
 
@@ -243,9 +304,13 @@ def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
     # The time for which the ranks may have hung is not progress.
     seconds = log_state.clock - attempt.started_at - log_state.spec.stuck_after
     attempts = world_sizes.record_end(log_state, attempt)
-    attempts = dataclasses.replace(attempts, worked_seconds=attempts.worked_seconds + attempt.worked_seconds)
+    attempts = dataclasses.replace(
+        attempts, worked_seconds=attempts.worked_seconds + attempt.worked_seconds
+    )
     if made_progress(attempt, attempts.last_steps, seconds):
-        attempts = dataclasses.replace(attempts, last_signature="", restarts_without_progress=0, series=None)
+        attempts = dataclasses.replace(
+            attempts, last_signature="", restarts_without_progress=0, series=None
+        )
     return dataclasses.replace(log_state, attempts=attempts)
 
 
@@ -253,7 +318,9 @@ def _handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed
     """Count the failure of an attempt that has ended against its new world size, or else against the job."""
     counted = _count_failure(log_state, attempt, failure)
     would_end_run = counted.attempts.fatal_failure is not None
-    return world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run) or counted
+    return (
+        world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run) or counted
+    )
 
 
 def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
@@ -262,11 +329,14 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     attempts = log_state.attempts
     assert log_state.spec is not None
     node = attempt.members[failure.rank].node
-    other_nodes = (name for name, known in log_state.nodes.items() if not known.left and name != node)
+    other_nodes = (
+        name for name, known in log_state.nodes.items() if not known.left and name != node
+    )
     can_exclude_node = node_selection.can_run(log_state, other_nodes, log_state.clock)
     repeated = bool(failure.signature) and failure.signature == attempts.last_signature
     fails_alone = attempts.series is not None and attempts.series.nodes == {node}
-    # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the run.
+    # The node may be faulty. If the script is at fault, the failure repeats elsewhere and ends the
+    # run.
     suspects_node = repeated and fails_alone and can_exclude_node and not failure.unattributed
     fatal = _reason_to_give_up(log_state, failure, repeated=repeated and not suspects_node)
     dampers = log_state.dampers
@@ -276,7 +346,9 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
             reason = f"the same failure occurred twice: {failure.error}"
             dampers = quarantine.quarantine(dampers, node, log_state.clock, reason)
         elif not repeated and not failure.unattributed:
-            dampers = quarantine.failed(dampers, node, log_state.clock, failure.error, alone=not can_exclude_node)
+            dampers = quarantine.failed(
+                dampers, node, log_state.clock, failure.error, alone=not can_exclude_node
+            )
     attempts = dataclasses.replace(
         attempts,
         last_signature=failure.signature,
@@ -285,7 +357,9 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         fatal=fatal,
         fatal_failure=failure if fatal else None,
     )
-    return dataclasses.replace(log_state, attempts=attempts, dampers=dampers, restarts=log_state.restarts + (not fatal))
+    return dataclasses.replace(
+        log_state, attempts=attempts, dampers=dampers, restarts=log_state.restarts + (not fatal)
+    )
 
 
 def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
@@ -302,7 +376,8 @@ def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
 
 def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: bool) -> str:
     """Return why a failure ends the run, or an empty string if the ranks restart."""
-    attempts, spec = log_state.attempts, log_state.spec
+    attempts = log_state.attempts
+    spec = log_state.spec
     assert spec is not None
     limit = format_count(spec.max_restarts, "restart")
     if failure.fatal:
@@ -314,33 +389,47 @@ def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: 
     if attempts.restarts_without_progress >= spec.max_restarts:
         return f"the job made no progress in {limit} ({advice})"
     series = attempts.series if failure.signature else None
-    if series is not None and series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=repeated):
+    if series is not None and series.is_exhausted(
+        log_state.clock, attempts.worked_seconds, repeated=repeated
+    ):
         seconds = log_state.clock - series.started_at
-        return f"the script failed {series.count} times in {seconds:.0f} s without progress ({advice})"
+        return (
+            f"the script failed {series.count} times in {seconds:.0f} s without progress ({advice})"
+        )
     return ""
 
 
 def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
-    attempts, spec = log_state.attempts, log_state.spec
+    attempts = log_state.attempts
+    spec = log_state.spec
     assert spec is not None
     assert attempts.series is not None
     is_last_restart = not spec.stop_on_repeat and log_state.restarts + 1 == spec.max_restarts
-    pause = attempts.series.next_pause(log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart)
+    pause = attempts.series.next_pause(
+        log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart
+    )
     series = dataclasses.replace(attempts.series, total_pause=attempts.series.total_pause + pause)
-    return dataclasses.replace(attempts, series=series, latest=dataclasses.replace(attempt, retry_pause=pause))
+    return dataclasses.replace(
+        attempts, series=series, latest=dataclasses.replace(attempt, retry_pause=pause)
+    )
 
 
 # --------------------------------------------------------------------------------------------------------- decisions
 
 
 def available_nodes(log_state: LogState, local: LocalObservations, now: float) -> list[NodeReady]:
-    """Return the nodes that are ready to start ranks. Quarantined nodes are included only if too few others exist."""
+    """Return the nodes that are ready to start ranks.
+
+    Quarantined nodes are included only if too few others exist.
+    """
     assert log_state.spec is not None
     unchecked = health.being_checked(log_state.attempts)
     ready = [
         report
         for node, report in log_state.attempts.ready.items()
-        if node in log_state.nodes and not log_state.nodes[node].draining and not node_is_gone(local, node, now)
+        if node in log_state.nodes
+        and not log_state.nodes[node].draining
+        and not node_is_gone(local, node, now)
         if node not in unchecked
     ]
     excluded = quarantined_nodes(log_state, local, now)
@@ -349,7 +438,9 @@ def available_nodes(log_state: LogState, local: LocalObservations, now: float) -
         return ready
     if withheld := growth.withheld_nodes(log_state):
         established = [node for node in healthy_nodes if node not in withheld]
-        has_snapshot = withheld.isdisjoint(missing_nodes.snapshot_holders(log_state, local, established))
+        has_snapshot = withheld.isdisjoint(
+            missing_nodes.snapshot_holders(log_state, local, established)
+        )
         if has_snapshot and world_sizes.has_alternative(log_state, established, now + local.ahead):
             ready = [report for report in ready if report.node not in withheld]
     return [report for report in ready if report.node not in excluded]
@@ -362,13 +453,30 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
     if attempt is not None and attempt.is_running:
         return _supervise(state, attempt, now)
     if (end := _failed_end(log_state, state.local, now)) is not None:
-        is_undecided = end.numerical_fault is not None and rollbacks.awaits_health_checks(log_state, state.local, now)
-        return None if is_undecided or missing_nodes.delays_final_save(log_state, state.local, now) else end
-    if attempt is not None and attempt.failure is None and not attempt.planned and log_state.stop is None:
+        is_undecided = end.numerical_fault is not None and rollbacks.awaits_health_checks(
+            log_state, state.local, now
+        )
+        return (
+            None
+            if is_undecided or missing_nodes.delays_final_save(log_state, state.local, now)
+            else end
+        )
+    if (
+        attempt is not None
+        and attempt.failure is None
+        and not attempt.planned
+        and log_state.stop is None
+    ):
         failure = root_cause(attempt)
-        return failure or JobFinished(run=log_state.run, outcome="completed", reason="all ranks exited with code 0")
+        return failure or JobFinished(
+            run=log_state.run, outcome="completed", reason="all ranks exited with code 0"
+        )
     if log_state.stop is not None:
-        return JobFinished(run=log_state.run, outcome="stopped", reason=log_state.stop.reason or "a stop was requested")
+        return JobFinished(
+            run=log_state.run,
+            outcome="stopped",
+            reason=log_state.stop.reason or "a stop was requested",
+        )
     return _stop_unsupervised_ranks(state, now) or _wait_or_start(state, now)
 
 
@@ -376,12 +484,18 @@ def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> Jo
     """Return the event that ends the run once its snapshot is saved, or ``None`` if the run has not given up."""
     attempts = log_state.attempts
     if attempts.timed_out is not None:
-        return JobFinished(run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True)
+        return JobFinished(
+            run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True
+        )
     if (failure := attempts.fatal_failure) is not None:
         reason = f"{failure.error}; {attempts.fatal}"
         if failure.unattributed:
-            return JobFinished(run=log_state.run, outcome="failed", reason=reason, unattributed=True)
-        return JobFinished(run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker)
+            return JobFinished(
+                run=log_state.run, outcome="failed", reason=reason, unattributed=True
+            )
+        return JobFinished(
+            run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker
+        )
     return rollbacks.failed_end(log_state, local, now) or world_sizes.failed_end(log_state)
 
 
@@ -395,7 +509,9 @@ def _stop_unsupervised_ranks(state: MembershipState, now: float) -> WorldChanged
     attempt = attempts.latest
     if attempt is None or attempt.stopping or not attempt.planned:
         return None
-    busy = {member.node for member in attempt.members if member.worker not in attempt.exits} - attempts.ready.keys()
+    busy = {
+        member.node for member in attempt.members if member.worker not in attempt.exits
+    } - attempts.ready.keys()
     if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
         return None
     return _world(state, "paused", attempt.planned, planned=True)
@@ -406,7 +522,9 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
     if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
         if missing_nodes.has_timed_out(state.log_state, state.local, now):
             return _time_out(state, now, lost)
-        return _world(state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost)
+        return _world(
+            state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost
+        )
     if attempt.stopping:
         return None
     if attempt.planned:
@@ -418,16 +536,22 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
 
 
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
+    local = state.local
     assert log_state.spec is not None
     if local.outage_at == now:
         return None  # The ranks of an unresponsive node could not save for a resize.
     # An outage explains a hang, so only the time after it counts.
     if log_state.spec.stuck_after and now - local.outage_at >= log_state.spec.stuck_after:
-        stalls = [local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members]
-        # A node that has not preloaded the script's imports starts much later than the others. That is not a hang.
+        stalls = [
+            local.stalls.get(m.node, {}).get((m.worker, m.incarnation)) for m in attempt.members
+        ]
+        # A node that has not preloaded the script's imports starts much later than the others. That
+        # is not a hang.
         initializing = any(stall is not None and stall.initializing for stall in stalls)
-        hang = find_hang(stalls, [member.node for member in attempt.members], log_state.spec.stuck_after)
+        hang = find_hang(
+            stalls, [member.node for member in attempt.members], log_state.spec.stuck_after
+        )
         if hang is not None and not initializing:
             return hang_failure(attempt, hang)
     # Once a rank has finished, a restart would repeat the end of the script.
@@ -435,16 +559,27 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
 
 
 def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
-    """Return the next event of a planned resize. The ranks stop for a joining node only once all nodes are prepared."""
-    log_state, local, plan = state.log_state, state.local, attempt.plan
+    """Return the next event of a planned resize.
+
+    The ranks stop for a joining node only once all nodes are prepared.
+    """
+    log_state = state.log_state
+    local = state.local
+    plan = attempt.plan
     nodes = attempt.nodes
-    waiting = [report for report in available_nodes(log_state, local, now) if report.node not in nodes]
+    waiting = [
+        report for report in available_nodes(log_state, local, now) if report.node not in nodes
+    ]
     counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, local, now))
     limits = sizes.in_effect(log_state.attempts.size_limits, now + local.ahead)
     selected = node_selection.select(log_state, counts, limits)
     is_larger = sum(selected.values()) > len(attempt.members)
-    deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], now + local.ahead)
-    if limited := world_sizes.announce_limit(log_state, attempt, counts, limits, may_grow=deferred is None):
+    deferred = growth.deferral(
+        log_state, attempt, [report.node for report in waiting], now + local.ahead
+    )
+    if limited := world_sizes.announce_limit(
+        log_state, attempt, counts, limits, may_grow=deferred is None
+    ):
         return limited
     if is_larger and deferred is not None:
         return None if deferred == log_state.growth.announced else deferred
@@ -452,8 +587,12 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     if plan.layout or plan.requests or any(report.depends_on_rank for report in joining):
         reports = [NodeReady(node=node, run=log_state.run, members=()) for node in selected]
         chosen = [report.node for report in node_selection.in_rank_order(reports, attempt.members)]
-        layout = tuple((node, counts[node]) for node in chosen) if plan.requests or is_larger else ()
-        if (planned := resize_plan.propose(attempt, layout, log_state.run)) is not None or not plan.ready:
+        layout = (
+            tuple((node, counts[node]) for node in chosen) if plan.requests or is_larger else ()
+        )
+        if (
+            planned := resize_plan.propose(attempt, layout, log_state.run)
+        ) is not None or not plan.ready:
             return planned
     # The nodes that have asked for the resize stop the ranks themselves.
     if joining and not plan.requests:
@@ -468,12 +607,15 @@ def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ())
     assert state.log_state.spec is not None
     awaited = missing_nodes.awaited_nodes(state.log_state, state.local, now)
     reason = missing_nodes.describe_timeout(state.log_state.spec.join_timeout, awaited)
-    return msgspec.structs.replace(_world(state, "paused", reason, evidence=lost), missing_nodes=True)
+    return msgspec.structs.replace(
+        _world(state, "paused", reason, evidence=lost), missing_nodes=True
+    )
 
 
 def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
     """Return the next event between two attempts, after any wait for nodes and any pause between retries."""
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
+    local = state.local
     if missing_nodes.awaits_heartbeats(log_state, local, now):
         return None
     if missing_nodes.has_timed_out(log_state, local, now):
@@ -484,16 +626,25 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
     if previous is None or not previous.retry_pause:
         return _start(state, now)
     usable = missing_nodes.usable_nodes(log_state, local, now)
-    if previous.has_failed_size and world_sizes.has_alternative(log_state, usable, now + local.ahead):
+    if previous.has_failed_size and world_sizes.has_alternative(
+        log_state, usable, now + local.ahead
+    ):
         return _start(state, now)
     return _start_after_pause(state, previous, now)
 
 
-def _start_after_pause(state: MembershipState, previous: Attempt, now: float) -> WorldChanged | None:
+def _start_after_pause(
+    state: MembershipState, previous: Attempt, now: float
+) -> WorldChanged | None:
     broker_time = now + state.local.ahead
     if previous.retry_at is None:
-        reason = f"the script failed again without progress, so the ranks restart in {previous.retry_pause:.0f} s"
-        return msgspec.structs.replace(_world(state, "paused", reason), retry_at=broker_time + previous.retry_pause)
+        reason = (
+            "the script failed again without progress, so the ranks restart in "
+            f"{previous.retry_pause:.0f} s"
+        )
+        return msgspec.structs.replace(
+            _world(state, "paused", reason), retry_at=broker_time + previous.retry_pause
+        )
     # A longer remainder means that the broker's clock was set back.
     if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.SLACK:
         return None
@@ -502,7 +653,8 @@ def _start_after_pause(state: MembershipState, previous: Attempt, now: float) ->
 
 def _start(state: MembershipState, now: float) -> WorldChanged | None:
     """Return the event that starts all ranks if enough nodes are ready, or one that reports the missing nodes."""
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
+    local = state.local
     assert log_state.spec is not None
     previous = log_state.attempts.latest
     ready = {report.node: report for report in available_nodes(log_state, local, now)}
@@ -510,8 +662,11 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     selected = world_sizes.select_next(log_state, ready, responsive, now + local.ahead)
     if not selected:
         return None
-    nodes = node_selection.in_rank_order([ready[node] for node in selected], previous.members if previous else ())
-    # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that are known.
+    nodes = node_selection.in_rank_order(
+        [ready[node] for node in selected], previous.members if previous else ()
+    )
+    # The first attempt waits for nodes that may still come. Later attempts only wait for nodes that
+    # are known.
     awaited = node_selection.permitted_node_counts(log_state)[-1]
     waited = now - local.ready_since if local.ready_since is not None else 0.0
     # These waits need no timeout, because the agents enforce that of the health check.
@@ -520,14 +675,19 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
         return None
     if previous is not None:
         usable = live_nodes(log_state, local, now) - quarantined_nodes(log_state, local, now).keys()
-        unregistered = previous.nodes - log_state.nodes.keys()  # They may not have found a new event log yet.
+        # They may not have found a new event log yet.
+        unregistered = previous.nodes - log_state.nodes.keys()
         awaited = min(awaited, len(usable | unregistered))
-        # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt started without
-        # them, they would cause another restart as soon as they are ready, and the two groups would alternate forever.
-        returning = usable & {member.node for member in previous.members if member.node not in previous.lost}
+        # A waiting node is ready before the nodes that have just stopped their ranks. If the
+        # attempt started without them, they would cause another restart as soon as they are ready,
+        # and the two groups would alternate forever.
+        returning = usable & {
+            member.node for member in previous.members if member.node not in previous.lost
+        }
         returning -= growth.withheld_nodes(log_state)
         returning |= usable & missing_nodes.snapshot_holders(log_state, local, selected)
-        # The ranks can read from a node that becomes a spare only after its heartbeat has supplied its address.
+        # The ranks can read from a node that becomes a spare only after its heartbeat has supplied
+        # its address.
         prepared = ready.keys() & (selected.keys() | local.snapshot_addresses.keys())
         if returning & unchecked or (returning - prepared and waited < RETURN_TIMEOUT):
             return None
@@ -538,7 +698,13 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     if previous is None:
         return _world(state, "running", f"started {size}", members)
     cause = previous.failure.error if previous.failure is not None else previous.planned
-    world = _world(state, "running", f"restarted {size}, because {cause}", members, planned=previous.failure is None)
+    world = _world(
+        state,
+        "running",
+        f"restarted {size}, because {cause}",
+        members,
+        planned=previous.failure is None,
+    )
     spares = missing_nodes.snapshot_spares(log_state, local, selected, now)
     return msgspec.structs.replace(world, snapshot_spares=spares)
 
@@ -562,7 +728,8 @@ def _world(
     evidence: Sequence[Evidence] = (),
     awaiting: str = "",
 ) -> WorldChanged:
-    log_state, previous = state.log_state, state.log_state.attempts.latest
+    log_state = state.log_state
+    previous = state.log_state.attempts.latest
     before = {member.worker for member in previous.members} if previous is not None else set()
     suspects = previous.suspects if previous is not None and members else ()
     return WorldChanged(

@@ -10,7 +10,12 @@ import dataclasses
 import msgspec
 
 from reknit.events import JobFinished, NumericalFault, NumericalFaultReported
-from reknit.job.run.numerical_faults import checks_after, describe_failure, describe_fault, without_replica_comparison
+from reknit.job.run.numerical_faults import (
+    checks_after,
+    describe_failure,
+    describe_fault,
+    without_replica_comparison,
+)
 from reknit.services.membership.state import Attempts, LocalObservations, LogState, Rollbacks
 
 from . import health
@@ -21,19 +26,33 @@ MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
 
 
 def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
-    """Apply a report of the ranks. Every agent publishes it, so it may arrive again or after the next start."""
+    """Apply a report of the ranks.
+
+    Every agent publishes it, so it may arrive again or after the next start.
+    """
     attempt = attempts.latest
-    if attempt is None or attempt.generation != report.generation or attempt.fault_report is not None:
+    if (
+        attempt is None
+        or attempt.generation != report.generation
+        or attempt.fault_report is not None
+    ):
         return attempts
-    rollbacks = dataclasses.replace(attempts.rollbacks, checks=checks_after(attempts.rollbacks.checks, report))
+    rollbacks = dataclasses.replace(
+        attempts.rollbacks, checks=checks_after(attempts.rollbacks.checks, report)
+    )
     if report.ends_attempt:
         rollbacks = _count_rollback(rollbacks, report.fault)
         attempt = dataclasses.replace(attempt, fault_report=report)
-        # The fault may also have made ranks fail, in any order. It does not explain the loss of a node.
+        # The fault may also have made ranks fail, in any order. It does not explain the loss of a
+        # node.
         if attempt.failure is None and not attempt.lost:
             attempt = dataclasses.replace(attempt, planned=describe_fault(report.fault))
-    suspected = {node: attempt.generation for node in attempt.nodes if report.requires_health_check(node)}
-    return dataclasses.replace(attempts, latest=attempt, rollbacks=rollbacks, blamed={**attempts.blamed, **suspected})
+    suspected = {
+        node: attempt.generation for node in attempt.nodes if report.requires_health_check(node)
+    }
+    return dataclasses.replace(
+        attempts, latest=attempt, rollbacks=rollbacks, blamed={**attempts.blamed, **suspected}
+    )
 
 
 def _count_rollback(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
@@ -55,13 +74,19 @@ def failed_end(log_state: LogState, local: LocalObservations, now: float) -> Job
     if attempt is None or attempt.fault_report is None:
         return None
     report = attempt.fault_report
-    has_lost_node = log_state.stop is None and not attempt.nodes <= live_nodes(log_state, local, now)
-    is_unexplained = report.is_recurring_non_finite and not attempt.has_unhealthy_node and not has_lost_node
+    has_lost_node = log_state.stop is None and not attempt.nodes <= live_nodes(
+        log_state, local, now
+    )
+    is_unexplained = (
+        report.is_recurring_non_finite and not attempt.has_unhealthy_node and not has_lost_node
+    )
     is_looping = log_state.attempts.rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
     if not is_unexplained and not is_looping:
         return None
     reason = describe_failure(report.fault)
-    return JobFinished(run=log_state.run, outcome="failed", reason=reason, numerical_fault=report.fault)
+    return JobFinished(
+        run=log_state.run, outcome="failed", reason=reason, numerical_fault=report.fault
+    )
 
 
 def awaits_health_checks(log_state: LogState, local: LocalObservations, now: float) -> bool:

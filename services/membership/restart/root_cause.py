@@ -15,30 +15,38 @@ from reknit.job.status.exit_status import describe_exit_code
 from reknit.services.membership import quarantine
 from reknit.services.membership.state import Attempt
 
-# torch has neither an exception type nor an exit code for a timeout. Its messages are the only evidence for the waits
-# that the flight recorder does not show.
+# torch has neither an exception type nor an exit code for a timeout. Its messages are the only
+# evidence for the waits that the flight recorder does not show.
 _TIMEOUT_ERROR = re.compile(r"timed out|(wait|socket|operation) timeout", re.IGNORECASE)
 _WATCHDOG_TIMEOUT = re.compile(r"collective operation timeout|WorkNCCL::checkTimeout")
 
-_COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")  # In a chain of exceptions.
+# In a chain of exceptions.
+_COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
 
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
     """Return the failure that ended an attempt in which no rank is running, or ``None`` if all ranks succeeded.
 
-    When one rank fails or hangs, its peers usually fail too, with a communication error or (under NCCL) with SIGABRT.
-    Such failures are the root cause only if there is no other.
+    When one rank fails or hangs, its peers usually fail too, with a communication error or (under
+    NCCL) with SIGABRT. Such failures are the root cause only if there is no other.
     """
-    failed = [exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected]
+    failed = [
+        exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected
+    ]
     timed_out = [exit_ for exit_ in failed if _has_timed_out(exit_)]
-    primary = [exit_ for exit_ in failed if not _may_be_secondary(exit_, after_timeout=bool(timed_out))]
+    primary = [
+        exit_ for exit_ in failed if not _may_be_secondary(exit_, after_timeout=bool(timed_out))
+    ]
     lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.worker not in attempt.exits]
     if not lost and not failed:  # A node that was declared lost has returned and stopped its ranks.
         lost = [(rank, m) for rank, m in enumerate(attempt.members) if m.node in attempt.lost]
-    # Without an exception, an exit code may be any program's reaction to the loss of a peer. SIGKILL is not.
+    # Without an exception, an exit code may be any program's reaction to the loss of a peer.
+    # SIGKILL is not.
     independent = [
-        e for e in primary if e.error is not None or (e.code == -signal.SIGKILL and e.node not in attempt.lost)
+        e
+        for e in primary
+        if e.error is not None or (e.code == -signal.SIGKILL and e.node not in attempt.lost)
     ]
     if lost and not independent:
         rank, member = lost[0]
@@ -78,7 +86,8 @@ def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
     if error.fatal:
         return False
     is_wrapped = was_interrupted and bool(_COMMUNICATION_ERROR.search(error.traceback))
-    # After its own timeout, a rank may raise anything, because the output of the collective is invalid.
+    # After its own timeout, a rank may raise anything, because the output of the collective is
+    # invalid.
     return error.communication or is_wrapped or _has_timed_out(exit_)
 
 
@@ -87,10 +96,14 @@ def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> Wor
     symptom = _exit_failure(attempt, timed_out[0])
     observed = {exit_.worker for exit_ in timed_out if _was_waiting(exit_)}
     if not observed:
-        return hang_failure(attempt, Hang(None, f"after a timeout, {symptom.error}; {NO_NODE}", symptom.traceback))
+        return hang_failure(
+            attempt, Hang(None, f"after a timeout, {symptom.error}; {NO_NODE}", symptom.traceback)
+        )
     exits = [attempt.exits[member.worker] for member in attempt.members]
     overdue = [rank for rank, exit_ in enumerate(exits) if exit_.worker in observed]
-    hang = diagnose([_final_stall(exit_) for exit_ in exits], [exit_.node for exit_ in exits], overdue)
+    hang = diagnose(
+        [_final_stall(exit_) for exit_ in exits], [exit_.node for exit_ in exits], overdue
+    )
     stack = hang.stack
     if hang.rank is None:
         stack = stack or symptom.traceback
@@ -99,8 +112,13 @@ def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> Wor
 
 
 def _final_stall(exit_: WorkerExited) -> Stall | None:
-    """Return a rank's stall. A rank that failed while communicating was not absent, even if it reported no wait."""
-    was_communicating = _has_timed_out(exit_) or (exit_.error is not None and exit_.error.communication)
+    """Return a rank's stall.
+
+    A rank that failed while communicating was not absent, even if it reported no wait.
+    """
+    was_communicating = _has_timed_out(exit_) or (
+        exit_.error is not None and exit_.error.communication
+    )
     return _UNOBSERVED_WAIT if was_communicating and not _was_waiting(exit_) else exit_.stall
 
 
@@ -113,7 +131,10 @@ def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> Work
     finished = [e for e in attempt.exits.values() if e.code == 0 and e.error is None]
     if finished and not aborts:
         early = attempt.rank_of(finished[0].worker, finished[0].incarnation)
-        text = f"rank {early} exited with code 0 while other ranks still needed it, and {failure.error}"
+        text = (
+            f"rank {early} exited with code 0 while other ranks still needed it, and "
+            f"{failure.error}"
+        )
         failure = msgspec.structs.replace(failure, error=text)
     if own_aborts or len({member.node for member in attempt.members}) == 1:
         return failure
@@ -132,13 +153,20 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     how = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
     external = quarantine.is_external(exit_)
     text = f"{subject} {'was ' if exit_.code < 0 else ''}{how}"
-    # A process that is killed from outside writes nothing about it, so its latest output is unrelated.
+    # A process that is killed from outside writes nothing about it, so its latest output is
+    # unrelated.
     output = "" if external or exit_.out_of_memory else exit_.stderr_tail
     return _failure(attempt, rank, text, output, signature="" if external else how)
 
 
 def _failure(
-    attempt: Attempt, rank: int, error: str, traceback: str = "", signature: str = "", *, fatal: bool = False
+    attempt: Attempt,
+    rank: int,
+    error: str,
+    traceback: str = "",
+    signature: str = "",
+    *,
+    fatal: bool = False,
 ) -> WorkerFailed:
     member = attempt.members[rank]
     return WorkerFailed(

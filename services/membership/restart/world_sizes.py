@@ -32,11 +32,16 @@ from reknit.services.membership.state import Attempt, Attempts, LogState
 from . import node_selection
 
 MIN_BACKOFF = 900.0
-"""Seconds for which the job avoids a failed size. This exceeds the default ``join_timeout``, so that a wait can end."""
+"""Seconds for which the job avoids a failed size.
+
+This exceeds the default ``join_timeout``, so that a wait can end.
+"""
 _MAX_BACKOFF = 86_400.0
 _BACKOFF_FACTOR = 3.0  # The backoff is this multiple of the time since the first failure.
-_SETUP_SECONDS = 60.0  # A script without `State` that has run collectives for longer is assumed to have trained.
-_KILLS_BY_CHANCE = 3  # The number of restarts without progress that SIGKILL may cause before the size is suspected.
+# A script without `State` that has run collectives for longer is assumed to have trained.
+_SETUP_SECONDS = 60.0
+# The number of restarts without progress that SIGKILL may cause before the size is suspected.
+_KILLS_BY_CHANCE = 3
 
 
 def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
@@ -48,16 +53,21 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
     match event:
         case UsableSizesReported(generation=attempt.generation) if event.run == run:
             attempt = _after_report(attempt, event)
-        case MilestoneReached(generation=attempt.generation, milestone="restore") if event.run == run:
+        case MilestoneReached(generation=attempt.generation, milestone="restore") if (
+            event.run == run
+        ):
             attempt = dataclasses.replace(attempt, restored_step=event.step)
             attempts = dataclasses.replace(attempts, uses_state=True)
         case SizeLimited(generation=attempt.generation) if event.run == run:
-            attempt = dataclasses.replace(attempt, limited=event, limit_announcements=attempt.limit_announcements + 1)
+            attempt = dataclasses.replace(
+                attempt, limited=event, limit_announcements=attempt.limit_announcements + 1
+            )
         case JobScaled(alert=""):
             limits = sizes.without_failures(limits)
         case JobRestartRequested() if event.run == run:
             limits = sizes.without_failures(limits)
-            if attempts.awaiting:  # Only an attempt can show whether the operator has removed the restriction.
+            # Only an attempt can show whether the operator has removed the restriction.
+            if attempts.awaiting:
                 limits = msgspec.structs.replace(limits, reports=())
     if attempt is attempts.latest and limits is attempts.size_limits:
         return attempts
@@ -70,7 +80,11 @@ def _after_report(attempt: Attempt, report: UsableSizesReported) -> Attempt:
     reason = sizes.describe_unusable(report.usable, len(attempt.members))
     attempt = dataclasses.replace(attempt, rejection=reason)
     # The report does not explain the loss of a node.
-    return attempt if attempt.failure is not None or attempt.lost else dataclasses.replace(attempt, planned=reason)
+    return (
+        attempt
+        if attempt.failure is not None or attempt.lost
+        else dataclasses.replace(attempt, planned=reason)
+    )
 
 
 def _has_script_failed(attempt: Attempt) -> bool:
@@ -79,22 +93,30 @@ def _has_script_failed(attempt: Attempt) -> bool:
 
 def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
     if not attempts.uses_state:
-        return attempt.worked_seconds >= (_SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK)
+        return attempt.worked_seconds >= (
+            _SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK
+        )
     restored = attempt.restored_step
     if restored is None:
         return False
-    return all(exit_.last_step > restored and not exit_.in_first_accumulation for exit_ in attempt.exits.values())
+    return all(
+        exit_.last_step > restored and not exit_.in_first_accumulation
+        for exit_ in attempt.exits.values()
+    )
 
 
 def _present_nodes(log_state: LogState) -> list[str]:
-    staying = {name for name, node in log_state.nodes.items() if not node.left and not node.draining}
+    staying = {
+        name for name, node in log_state.nodes.items() if not node.left and not node.draining
+    }
     return sorted(staying - log_state.attempts.dead_agents - log_state.attempts.unhealthy)
 
 
 def _with_saved_size(log_state: LogState) -> Attempts:
     """Make the size of the resumed checkpoint the first fallback, if the nodes allow it.
 
-    The job never waits for that size, because a broken script would then time out and be requeued without an end.
+    The job never waits for that size, because a broken script would then time out and be requeued
+    without an end.
     """
     assert log_state.spec is not None
     attempts = log_state.attempts
@@ -107,7 +129,9 @@ def _with_saved_size(log_state: LogState) -> Attempts:
         return attempts
     limits = msgspec.structs.replace(attempts.size_limits, fallback=size)
     # Only `State` writes checkpoints, so the duration of a long setup must not count as training.
-    return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True)
+    return dataclasses.replace(
+        attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True
+    )
 
 
 def record_end(log_state: LogState, attempt: Attempt) -> Attempts:
@@ -123,7 +147,11 @@ def inherit(attempts: Attempts, attempt: Attempt, world: WorldChanged) -> Attemp
     """Adopt the limits of an attempt from an earlier event log, and assume that it has trained unless they deny it."""
     limits = sizes.limits_after(attempts.size_limits, world, world.run)
     attempts = dataclasses.replace(attempts, size_limits=limits)
-    return _with_fallback(attempts, attempt) if sizes.is_usable(limits, len(attempt.members)) else attempts
+    return (
+        _with_fallback(attempts, attempt)
+        if sizes.is_usable(limits, len(attempt.members))
+        else attempts
+    )
 
 
 def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
@@ -135,14 +163,20 @@ def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
     return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=nodes)
 
 
-def blame_size(log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> LogState | None:
+def blame_size(
+    log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
+) -> LogState | None:
     """Count a failure against the attempt's world size, or return None if it counts against the script or a node."""
     attempts = log_state.attempts
     if not _may_have_caused(attempts, attempt, failure, would_end_run=would_end_run):
         return None
-    blamed = dataclasses.replace(log_state, attempts=_record_failure(attempts, attempt, failure, log_state.clock))
+    blamed = dataclasses.replace(
+        log_state, attempts=_record_failure(attempts, attempt, failure, log_state.clock)
+    )
     # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
-    can_resize = log_state.scaled is not None or has_alternative(blamed, _present_nodes(blamed), blamed.clock)
+    can_resize = log_state.scaled is not None or has_alternative(
+        blamed, _present_nodes(blamed), blamed.clock
+    )
     return blamed if can_resize or not _may_have_trained(attempts, attempt) else None
 
 
@@ -150,21 +184,30 @@ def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
     return not attempts.uses_state and attempt.worked_seconds >= MIN_WORK
 
 
-def _may_have_caused(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool) -> bool:
+def _may_have_caused(
+    attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
+) -> bool:
     limits = sizes.without_temporary(attempts.size_limits)
     size = len(attempt.members)
-    if limits.fallback is None or limits.fallback == size or not sizes.is_usable(limits, limits.fallback):
+    if (
+        limits.fallback is None
+        or limits.fallback == size
+        or not sizes.is_usable(limits, limits.fallback)
+    ):
         return False
     if attempt.lost:
         return False
     if would_end_run or not sizes.is_usable(limits, size):
         return True
-    if not failure.signature:  # The agent cannot always recognize that a rank was killed for its memory.
+    # The agent cannot always recognize that a rank was killed for its memory.
+    if not failure.signature:
         return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
     return not _may_have_trained(attempts, attempt) or failure.signature == attempts.last_signature
 
 
-def _record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float) -> Attempts:
+def _record_failure(
+    attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float
+) -> Attempts:
     """Make the job avoid the size of a failed attempt. ``now`` is on the broker's clock."""
     size = len(attempt.members)
     failed = {one.size: one for one in attempts.size_limits.failed}
@@ -175,26 +218,39 @@ def _record_failure(attempts: Attempts, attempt: Attempt, failure: WorkerFailed,
     node = None if failure.unattributed else attempt.members[failure.rank].node
     if earlier is not None and earlier.node != node:
         node = None
-    failed[size] = FailedSize(size, failure.error, node, count, first_at, failure.fatal or outlasts_outage)
+    failed[size] = FailedSize(
+        size, failure.error, node, count, first_at, failure.fatal or outlasts_outage
+    )
     backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
     # The attempt has not trained, so the position of a stream does not tie the job to this size.
     limits = sizes.without_temporary(attempts.size_limits)
-    # All sizes share the backoff. Otherwise, the first could expire before the last has failed, without an end.
+    # All sizes share the backoff. Otherwise, the first could expire before the last has failed,
+    # without an end.
     limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=now + backoff)
     pause = retry_pause(count, attempts.worked_seconds)
     attempt = dataclasses.replace(attempt, has_failed_size=True, retry_pause=pause)
     return dataclasses.replace(attempts, latest=attempt, size_limits=limits)
 
 
-def select_next(log_state: LogState, ready: Iterable[str], live: Iterable[str], broker_time: float) -> dict[str, int]:
-    """Return the ready nodes for the next attempt. A failed size is retried only if the live nodes allow no other."""
+def select_next(
+    log_state: LogState, ready: Iterable[str], live: Iterable[str], broker_time: float
+) -> dict[str, int]:
+    """Return the ready nodes for the next attempt.
+
+    A failed size is retried only if the live nodes allow no other.
+    """
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
     counts = node_selection.rank_counts(log_state, ready)
     if not has_alternative(log_state, live, broker_time):
         return node_selection.select(log_state, counts, node_selection.last_resort(limits))
     previous = log_state.attempts.latest
     selected: dict[str, int] = {}
-    if previous is not None and previous.has_failed_size and limits.failed and limits.fallback is not None:
+    if (
+        previous is not None
+        and previous.has_failed_size
+        and limits.failed
+        and limits.fallback is not None
+    ):
         selected = node_selection.select_size(log_state, counts, [limits.fallback])
     return selected or node_selection.select(log_state, counts, limits)
 
@@ -202,7 +258,11 @@ def select_next(log_state: LogState, ready: Iterable[str], live: Iterable[str], 
 def has_alternative(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
     """Return whether some of these nodes give a usable size at which the ranks have not failed."""
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-    return bool(node_selection.select(log_state, node_selection.rank_counts(log_state, sorted(nodes)), limits))
+    return bool(
+        node_selection.select(
+            log_state, node_selection.rank_counts(log_state, sorted(nodes)), limits
+        )
+    )
 
 
 def failed_end(log_state: LogState) -> JobFinished | None:
@@ -211,14 +271,24 @@ def failed_end(log_state: LogState) -> JobFinished | None:
     attempt = log_state.attempts.latest
     if attempt is None or attempt.rejection is None or node_selection.could_ever_run(log_state):
         return None
-    if log_state.targets and sizes.is_usable(log_state.attempts.size_limits, sum(log_state.targets.values())):
+    if log_state.targets and sizes.is_usable(
+        log_state.attempts.size_limits, sum(log_state.targets.values())
+    ):
         return None  # The agents are changing their numbers of ranks.
-    advice = f"--nnodes {log_state.spec.nnodes} allows no usable size, so change --nnodes or --nproc-per-node"
+    advice = (
+        f"--nnodes {log_state.spec.nnodes} allows no usable size, so change --nnodes or "
+        "--nproc-per-node"
+    )
     return JobFinished(run=log_state.run, outcome="failed", reason=f"{attempt.rejection}; {advice}")
 
 
 def announce_limit(
-    log_state: LogState, attempt: Attempt, counts: Mapping[str, int], limits: SizeLimits, *, may_grow: bool
+    log_state: LogState,
+    attempt: Attempt,
+    counts: Mapping[str, int],
+    limits: SizeLimits,
+    *,
+    may_grow: bool,
 ) -> SizeLimited | None:
     """Return the event that explains why a running job keeps its size, unless it has been published.
 
@@ -242,7 +312,9 @@ def announce_limit(
         is_largest = sum(node_selection.select(log_state, counts, limits).values()) <= size
         if is_largest and (cause := node_selection.reason_against(log_state, counts, limits)):
             reason = f"keeping {format_count(len(spares), 'spare node')}: {cause}"
-            is_deferred = may_grow and sum(node_selection.select(log_state, counts, lasting).values()) > size
+            is_deferred = (
+                may_grow and sum(node_selection.select(log_state, counts, lasting).values()) > size
+            )
     announced = attempt.limited or SizeLimited(log_state.run, attempt.generation, None)
     limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
     return None if limited == announced else limited

@@ -1,8 +1,8 @@
 """Computes the next set of workers for a job in ring mode, and describes the reason for the change.
 
-During training, the membership changes only if a worker has failed or left, a connection has broken, a new worker is
-ready to join, or a spare worker can be activated. Before training, the job is reported as paused until
-`admission.may_start` returns True.
+During training, the membership changes only if a worker has failed or left, a connection has
+broken, a new worker is ready to join, or a spare worker can be activated. Before training, the job
+is reported as paused until `admission.may_start` returns True.
 """
 
 from __future__ import annotations
@@ -39,7 +39,12 @@ from reknit.services.membership.failure_detector import (
     removable_workers,
 )
 from reknit.services.membership.quarantine import Quarantine
-from reknit.services.membership.state import LogState, MembershipState, Worker, links_with_this_break
+from reknit.services.membership.state import (
+    LogState,
+    MembershipState,
+    Worker,
+    links_with_this_break,
+)
 
 from . import ring_order, ring_retries
 from .ring_order import exploratory_order, first_order, order_without, route_around
@@ -66,7 +71,8 @@ def _propose_without_ring(
     state: MembershipState, verdict: Verdict, staying: Sequence[Member], now: float
 ) -> WorldChanged | None:
     """Return the membership that starts a new ring, or one that states what the job is waiting for."""
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
+    local = state.local
     inside = [log_state.workers[m.worker] for m in staying]
     present = [*inside, *admissible_workers(log_state, local, now)]
     if not has_quorum(log_state, present):
@@ -87,7 +93,9 @@ def _propose_without_ring(
     return _announce_retry(state, verdict, retry_at)
 
 
-def _announce_retry(state: MembershipState, verdict: Verdict, retry_at: float) -> WorldChanged | None:
+def _announce_retry(
+    state: MembershipState, verdict: Verdict, retry_at: float
+) -> WorldChanged | None:
     """Return the event that gives the time of the next attempt, unless that time has been published."""
     log_state = state.log_state
     assert log_state.ring_attempt is not None
@@ -95,7 +103,10 @@ def _announce_retry(state: MembershipState, verdict: Verdict, retry_at: float) -
         return None
     return msgspec.structs.replace(
         _make_world_event(state, verdict, log_state.members, (), paused=True),
-        reason=f"the script failed again without progress, so training pauses for {log_state.ring_attempt.pause:.0f} s",
+        reason=(
+            "the script failed again without progress, so training pauses for "
+            f"{log_state.ring_attempt.pause:.0f} s"
+        ),
         awaiting="the next attempt",
         retry_at=retry_at,
     )
@@ -105,7 +116,12 @@ def propose_targets(state: MembershipState) -> TargetsSet | None:
     """Return the target number of workers for each node, or ``None`` if the published targets are up to date."""
     log_state = state.log_state
     wanted = target_worker_counts(log_state)
-    if not log_state.open or log_state.completed() or log_state.stop is not None or wanted == log_state.targets:
+    if (
+        not log_state.open
+        or log_state.completed()
+        or log_state.stop is not None
+        or wanted == log_state.targets
+    ):
         return None
     if not wanted:
         return None  # The host list no longer specifies slots, so nodes keep their current workers.
@@ -130,25 +146,32 @@ def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
 
 def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> WorldChanged | None:
     """Return the next membership change of a job that has already started training, or ``None`` if none is due."""
-    log_state, local = state.log_state, state.local
+    log_state = state.log_state
+    local = state.local
     admitted, syncing_workers = (
         workers_to_admit(log_state, local, verdict.gone, now),
         syncing_joiners(log_state, verdict.gone),
     )
     relink = is_ring_rebuild_due(log_state, local, verdict, now)
     promote = (
-        not removable_workers(log_state, verdict) and members_without(log_state, (), joiners=()) != log_state.members
+        not removable_workers(log_state, verdict)
+        and members_without(log_state, (), joiners=()) != log_state.members
     )
     join = bool(admitted) and is_admission_due(local, now, others=bool(syncing_workers))
     stopped = log_state.world is not None and log_state.world.status == "paused"
-    save = stopped and needs_final_checkpoint(log_state, [m for m in log_state.members if m.worker not in verdict.gone])
+    save = stopped and needs_final_checkpoint(
+        log_state, [m for m in log_state.members if m.worker not in verdict.gone]
+    )
     if not (relink or promote or join or save or is_removal_due(log_state, local, verdict, now)):
         return None
     members = members_without(log_state, verdict.gone, joiners=admitted)
     quarantined = quarantined_with_waiting_workers(log_state, local, now)
     if (syncing_workers or quarantined) and status_of(log_state, members)[0] == "paused":
-        # Admitting syncing or quarantined workers is better than pausing. They finish syncing inside the ring.
-        admitted, syncing_workers, quarantined = waiting_workers(log_state), (), {}
+        # Admitting syncing or quarantined workers is better than pausing. They finish syncing
+        # inside the ring.
+        admitted = waiting_workers(log_state)
+        syncing_workers = ()
+        quarantined = {}
         members = members_without(log_state, verdict.gone, joiners=admitted)
     clauses = _describe_departures(log_state, verdict)
     evidence: list[Evidence] = []
@@ -160,9 +183,19 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
         if partitioned:
             members = members_without(log_state, verdict.gone | partitioned, joiners=admitted)
             linkage = log_state.linkage.after(log_state.members, log_state.breaks)
-            evidence = [*ring_order.partition_evidence(sorted(partitioned), {m.worker for m in members}, linkage)]
+            evidence = [
+                *ring_order.partition_evidence(
+                    sorted(partitioned), {m.worker for m in members}, linkage
+                )
+            ]
         members, rerouted = _reroute_ring(log_state, members)
-        clauses += [_describe_partition(sorted(partitioned))] if partitioned else [rerouted] if rerouted else []
+        clauses += (
+            [_describe_partition(sorted(partitioned))]
+            if partitioned
+            else [rerouted]
+            if rerouted
+            else []
+        )
     clauses += _describe_promotions(log_state.members, members) + _describe_joins(admitted, members)
     clauses += ["resuming to save a checkpoint before workers leave"] if save else []
     clauses += _describe_syncing(syncing_workers) + _describe_quarantined(quarantined)
@@ -182,13 +215,16 @@ def _partitioned_members(log_state: LogState) -> frozenset[str]:
     return frozenset(m.worker for m in log_state.members) - {m.worker for m in stay}
 
 
-def _reroute_ring(log_state: LogState, members: tuple[Member, ...]) -> tuple[tuple[Member, ...], str]:
+def _reroute_ring(
+    log_state: LogState, members: tuple[Member, ...]
+) -> tuple[tuple[Member, ...], str]:
     """Reorder the workers in the all-reduce ring to avoid failed connections, and describe the change.
 
-    The first choice avoids all links that failed to connect, the second tries untested links, and the third avoids
-    links that broke repeatedly.
+    The first choice avoids all links that failed to connect, the second tries untested links, and
+    the third avoids links that broke repeatedly.
     """
-    linkage, counts = log_state.linkage.after(log_state.members, log_state.breaks), links_with_this_break(log_state)
+    linkage = log_state.linkage.after(log_state.members, log_state.breaks)
+    counts = links_with_this_break(log_state)
     inside = {m.worker for m in members}
     unmade = [link for link in sorted(linkage.unmade) if inside.issuperset(link)]
     order = order_without(members, linkage.unmade, counts) if unmade else None
@@ -202,14 +238,25 @@ def _reroute_ring(log_state: LogState, members: tuple[Member, ...]) -> tuple[tup
 
 
 def _propose_new_ring(
-    state: MembershipState, verdict: Verdict, present: Sequence[Worker], state_holders: Sequence[Worker]
+    state: MembershipState,
+    verdict: Verdict,
+    present: Sequence[Worker],
+    state_holders: Sequence[Worker],
 ) -> WorldChanged:
-    """Return the membership of a new all-reduce ring. `state_holders` are the workers that have the training state."""
+    """Return the membership of a new all-reduce ring.
+
+    `state_holders` are the workers that have the training state.
+    """
     log_state = state.log_state
-    members = first_order(present, log_state.max_active, topology.build_topology(log_state, state.local))
+    members = first_order(
+        present, log_state.max_active, topology.build_topology(log_state, state.local)
+    )
     expected = log_state.max_active + (log_state.spec.spares if log_state.spec else 0)
     started = "ring restarted" if log_state.has_committed else "ring started"
-    clauses = [*_describe_departures(log_state, verdict), f"{started}: {len(present)} of {expected} workers registered"]
+    clauses = [
+        *_describe_departures(log_state, verdict),
+        f"{started}: {len(present)} of {expected} workers registered",
+    ]
     clauses += _describe_state_holders(state_holders)
     return _make_world_event(state, verdict, members, clauses)
 
@@ -218,15 +265,19 @@ def _propose_pause(
     state: MembershipState, verdict: Verdict, present: Sequence[Worker], now: float
 ) -> WorldChanged | None:
     """Return a membership change that pauses the job, if all workers were lost or too few nodes have joined."""
-    log_state, local = state.log_state, state.local
-    # Ignore measured latencies here, because their fluctuations would cause needless membership changes.
+    log_state = state.log_state
+    local = state.local
+    # Ignore measured latencies here, because their fluctuations would cause needless membership
+    # changes.
     members = first_order(present, log_state.max_active, topology.build_topology(log_state))
     clauses = _describe_departures(log_state, verdict)
     if removable_workers(log_state, verdict):
         due = is_removal_due(log_state, local, verdict, now)
         return _make_world_event(state, verdict, members, clauses, paused=True) if due else None
     if not log_state.started and not present:
-        return None  # The job is still starting. An agent can take minutes to import torch before its first fork.
+        # The job is still starting. An agent can take minutes to import torch before its first
+        # fork.
+        return None
     grace_period = log_state.spec.last_call if log_state.spec else 0.0
     if has_starting_workers(log_state):
         grace_period += BOOT
@@ -235,7 +286,9 @@ def _propose_pause(
         return None
     status, awaiting = status_of(log_state, members)
     world = log_state.world
-    if status == "running" or (world is not None and (world.members, world.awaiting) == (members, awaiting)):
+    if status == "running" or (
+        world is not None and (world.members, world.awaiting) == (members, awaiting)
+    ):
         return None
     return _make_world_event(state, verdict, members, clauses, paused=True)
 
@@ -275,7 +328,8 @@ def _make_world_event(
     log_state = state.log_state
     status, awaiting = status_of(log_state, members)
     if paused and status == "running":  # There is a quorum, but more workers are expected.
-        status, awaiting = "paused", "more workers (until --last-call expires)"
+        status = "paused"
+        awaiting = "more workers (until --last-call expires)"
     before = log_state.member_keys
     after = {(m.worker, m.incarnation) for m in members}
     added = tuple(m.worker for m in members if (m.worker, m.incarnation) not in before)
@@ -299,7 +353,9 @@ def _make_world_event(
             *(make_evidence("join", name, name, "registered", certain=False) for name in added),
         ),
         decided_by=state.proposer,
-        removed=tuple(m.worker for m in log_state.members if (m.worker, m.incarnation) not in after),
+        removed=tuple(
+            m.worker for m in log_state.members if (m.worker, m.incarnation) not in after
+        ),
         added=added,
         awaiting=awaiting,
         leaving=tuple(m.worker for m in members if log_state.is_leaving(m)),
@@ -312,7 +368,9 @@ def _make_world_event(
 
 def _first_generation(previous: WorldChanged | None, generation: int) -> int:
     """Return the number of the first membership generation in which training ran, or ``generation`` if none has."""
-    if previous is None or (previous.status == "paused" and previous.first_generation == previous.generation):
+    if previous is None or (
+        previous.status == "paused" and previous.first_generation == previous.generation
+    ):
         return generation
     return previous.first_generation
 
@@ -320,9 +378,15 @@ def _first_generation(previous: WorldChanged | None, generation: int) -> int:
 def _is_planned(log_state: LogState, verdict: Verdict, status: str) -> bool:
     """Return whether the next membership change is graceful: every link of the current ring still works.
 
-    Workers then finish the current step and switch at a step boundary. Any other change breaks the links immediately.
+    Workers then finish the current step and switch at a step boundary. Any other change breaks the
+    links immediately.
     """
-    if not log_state.has_ring or log_state.world is None or log_state.world.status != "running" or status != "running":
+    if (
+        not log_state.has_ring
+        or log_state.world is None
+        or log_state.world.status != "running"
+        or status != "running"
+    ):
         return False  # No step is in progress, or no further step may start.
     if verdict.dead or log_state.breaks or log_state.completed():
         return False  # The current step cannot complete, or it is the last step.
@@ -359,14 +423,24 @@ def _join_names(items: Sequence[str]) -> str:
     """Format names as `a`, `a and b` or `a, b and c`, truncating long lists."""
     if len(items) > _LISTED:
         items = [*items[: _LISTED - 1], f"{len(items) - _LISTED + 1} more"]
-    return items[0] if len(items) == 1 else f"{', '.join(items[:-1])} and {items[-1]}" if items else "none"
+    return (
+        items[0]
+        if len(items) == 1
+        else f"{', '.join(items[:-1])} and {items[-1]}"
+        if items
+        else "none"
+    )
 
 
 def _summarize_evidence(evidence: Sequence[Evidence]) -> str:
     """Summarize the evidence that a worker has failed, without duplicates."""
     details = [e.detail for e in evidence if e.source != "ring"]
     ring = [e.detail for e in evidence if e.source == "ring"]
-    return ", ".join(dict.fromkeys(details + (ring if len(ring) < 2 else ["ring neighbors lost their connections"])))
+    return ", ".join(
+        dict.fromkeys(
+            details + (ring if len(ring) < 2 else ["ring neighbors lost their connections"])
+        )
+    )
 
 
 def _describe_departures(log_state: LogState, verdict: Verdict) -> list[str]:
@@ -380,13 +454,17 @@ def _describe_departures(log_state: LogState, verdict: Verdict) -> list[str]:
 
 
 def _describe_failures(log_state: LogState, verdict: Verdict) -> list[str]:
-    """Describe which workers died and how that was detected. Many simultaneous failures are grouped by cause."""
+    """Describe which workers died and how that was detected.
+
+    Many simultaneous failures are grouped by cause.
+    """
     dead = [m.worker for m in log_state.members if m.worker in verdict.dead]
     if len(dead) < _LISTED:
         few: dict[tuple[str, str], list[str]] = {}
         for worker in dead:
             why = _summarize_evidence(verdict.dead[worker])
-            # Workers that were replaced for the same reason, such as a restart of their agent, share one clause.
+            # Workers that were replaced for the same reason, such as a restart of their agent,
+            # share one clause.
             replaced = verdict.dead[worker][0].source == "join"
             few.setdefault((why, "" if replaced else worker), []).append(worker)
         return [f"{_join_names(workers)} died: {why}" for (why, _), workers in few.items()]
@@ -396,7 +474,8 @@ def _describe_failures(log_state: LogState, verdict: Verdict) -> list[str]:
         settled = next((e for e in evidence if e.certain), evidence[0])
         groups.setdefault(settled.source, []).append(worker)
     return [
-        f"{_join_names(workers)} died: {_GROUP_SUMMARIES.get(source, source)}" for source, workers in groups.items()
+        f"{_join_names(workers)} died: {_GROUP_SUMMARIES.get(source, source)}"
+        for source, workers in groups.items()
     ]
 
 
@@ -410,7 +489,9 @@ def _describe_joins(joiners: Sequence[Worker], members: Sequence[Member]) -> lis
     if active:
         clauses.append(f"{_join_names(active)} joined")
     if spare:
-        clauses.append(f"{_join_names(spare)} joined as {'a spare' if len(spare) == 1 else 'spares'}")
+        clauses.append(
+            f"{_join_names(spare)} joined as {'a spare' if len(spare) == 1 else 'spares'}"
+        )
     clauses += [f"{w.worker} rejoined with the state of step {w.has_state_of}" for w in back]
     return clauses
 
@@ -419,7 +500,9 @@ def _describe_syncing(candidates: Sequence[Worker]) -> list[str]:
     """Return a message that names the joining workers that are still copying the training state."""
     one = len(candidates) == 1
     return (
-        [f"{_join_names([w.worker for w in candidates])} {'is' if one else 'are'} still syncing"] if candidates else []
+        [f"{_join_names([w.worker for w in candidates])} {'is' if one else 'are'} still syncing"]
+        if candidates
+        else []
     )
 
 
@@ -431,7 +514,11 @@ def _describe_quarantined(quarantined: Mapping[str, Quarantine]) -> list[str]:
 def _describe_state_holders(state_holders: Sequence[Worker]) -> list[str]:
     """Describe the joining workers that have the training state after all previous members were lost."""
     has = "has" if len(state_holders) == 1 else "have"
-    return [f"{_join_names([w.worker for w in state_holders])} {has} the latest state"] if state_holders else []
+    return (
+        [f"{_join_names([w.worker for w in state_holders])} {has} the latest state"]
+        if state_holders
+        else []
+    )
 
 
 def _describe_promotions(before: Sequence[Member], members: Sequence[Member]) -> list[str]:
@@ -449,19 +536,29 @@ def _describe_rebuild(log_state: LogState) -> str:
         return f"{divergence.worker} reset the ring because results differ ({divergence.error})"
     first = log_state.breaks[0]
     error = f": {first.error}" if first.error else ""
-    return f"link {first.worker}–{first.peer} broke ({first.worker} lost its {first.side}{error}), but no worker died"
+    return (
+        f"link {first.worker}–{first.peer} broke ({first.worker} lost its {first.side}{error}), "
+        "but no worker died"
+    )
 
 
 def _describe_partition(out: Sequence[str]) -> str:
     """Describe the workers that are evicted because of a network partition."""
     one = len(out) == 1
-    return f"network partition: {_join_names(out)} {'is' if one else 'are'} evicted until connectivity is restored"
+    return (
+        f"network partition: {_join_names(out)} {'is' if one else 'are'} evicted until "
+        "connectivity is restored"
+    )
 
 
-def _describe_job_state(members: Sequence[Member], status: str, *, slots: int, continues: bool) -> str:
+def _describe_job_state(
+    members: Sequence[Member], status: str, *, slots: int, continues: bool
+) -> str:
     """Describe the state of the job after a membership change."""
-    one, workers_text = len(members) == 1, describe_group_size(members, slots)
+    one = len(members) == 1
+    workers_text = describe_group_size(members, slots)
     if status == "paused":
-        return "too few nodes to continue" if members else "no workers remain"  # The `awaiting` field has the details.
+        # The `awaiting` field has the details.
+        return "too few nodes to continue" if members else "no workers remain"
     action = ("continues" if one else "continue") if continues else ("starts" if one else "start")
     return f"{workers_text} {action}"

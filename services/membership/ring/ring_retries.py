@@ -1,7 +1,8 @@
 """Applies the retry policy to the failures of a script in ring mode.
 
-Workers fail and restart individually, so an outage of the data source causes one failure per worker. This module groups
-those failures into attempts. Only an attempt counts as a restart, and no new ring starts before the next one is due.
+Workers fail and restart individually, so an outage of the data source causes one failure per
+worker. This module groups those failures into attempts. Only an attempt counts as a restart, and no
+new ring starts before the next one is due.
 """
 
 from __future__ import annotations
@@ -17,21 +18,32 @@ def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
     """Return the latest attempt after a failure of the script."""
     attempt = log_state.ring_attempt
     if attempt is None or max(failure.step, failure.committed) > attempt.step:
-        # The failing step may itself be committed, because a script can raise after its micro-batch loop.
+        # The failing step may itself be committed, because a script can raise after its micro-batch
+        # loop.
         reached = max(failure.step + 1, failure.committed)
         return _failed_attempt(log_state, failure, FailureSeries(failure.at), reached)
-    has_failed_before = attempt.workers.get(failure.worker, failure.incarnation) != failure.incarnation
+    has_failed_before = (
+        attempt.workers.get(failure.worker, failure.incarnation) != failure.incarnation
+    )
     if has_failed_before and next_attempt_at(log_state, failure.at) is None:
         return _failed_attempt(log_state, failure, attempt.series, attempt.step)
-    return dataclasses.replace(attempt, workers=put(attempt.workers, failure.worker, failure.incarnation))
+    return dataclasses.replace(
+        attempt, workers=put(attempt.workers, failure.worker, failure.incarnation)
+    )
 
 
-def _failed_attempt(log_state: LogState, failure: Failure, series: FailureSeries, step: int) -> RingAttempt:
+def _failed_attempt(
+    log_state: LogState, failure: Failure, series: FailureSeries, step: int
+) -> RingAttempt:
     series = series.with_failure(frozenset())
-    is_last_restart = log_state.spec is not None and log_state.restarts + 1 == log_state.spec.max_restarts
+    is_last_restart = (
+        log_state.spec is not None and log_state.restarts + 1 == log_state.spec.max_restarts
+    )
     pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last_restart)
     first = (failure.worker, failure.incarnation)
-    return RingAttempt(series, step, failure.at, pause, first, {failure.worker: failure.incarnation})
+    return RingAttempt(
+        series, step, failure.at, pause, first, {failure.worker: failure.incarnation}
+    )
 
 
 def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:

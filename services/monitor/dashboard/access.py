@@ -1,4 +1,7 @@
-"""Decides which HTTP requests the monitor accepts. All functions are pure. See docs/design/security.md."""
+"""Decides which HTTP requests the monitor accepts.
+
+All functions are pure. See docs/design/security.md.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,12 @@ class Rejection:
 
 _FOREIGN_HOST = Rejection(
     HTTPStatus.FORBIDDEN,
-    "the dashboard is not served under this host name; use localhost or an IP address, or add the name to "
-    "REKNIT_MONITOR_ALLOWED_HOSTS",
+    "the dashboard is not served under this host name; use localhost or an IP address, or add "
+    "the name to REKNIT_MONITOR_ALLOWED_HOSTS",
 )
 _NO_TOKEN = Rejection(
-    HTTPStatus.UNAUTHORIZED, "the dashboard's access token is required; run `reknit dashboard` in a terminal to get it"
+    HTTPStatus.UNAUTHORIZED,
+    "the dashboard's access token is required; run `reknit dashboard` in a terminal to get it",
 )
 
 
@@ -44,11 +48,15 @@ class AccessPolicy:
     secured: bool = False  # In a secured cluster, the metrics also need a token.
 
     def check(self, path: str, headers: Mapping[str, str]) -> Rejection | None:
-        """Return why a request is rejected, or None if it is permitted. The names in `headers` are lowercase."""
+        """Return why a request is rejected, or None if it is permitted.
+
+        The names in `headers` are lowercase.
+        """
         is_metrics = path == "/metrics"
         if path in _PROBES or (is_metrics and not self.secured):
             return None
-        # Prometheus finds the monitor through service discovery, under names that the monitor cannot know.
+        # Prometheus finds the monitor through service discovery, under names that the monitor
+        # cannot know.
         if not is_metrics and not self._is_own_host(headers.get("host", "")):
             return _FOREIGN_HOST
         is_static = path == "/" or path.startswith("/page/")
@@ -57,7 +65,10 @@ class AccessPolicy:
         return _NO_TOKEN
 
     def _is_own_host(self, header: str) -> bool:
-        """Return whether a `Host` header names this server. The port is ignored, because a tunnel changes it."""
+        """Return whether a `Host` header names this server.
+
+        The port is ignored, because a tunnel changes it.
+        """
         match = _HOST.fullmatch(header.lower())
         if match is None:
             return False

@@ -41,16 +41,22 @@ def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple
         raise UsageError(f"job {status.job!r} is not running")
     match request.action:
         case "drain":
-            return requests.drain(status, request.target, FROM_DASHBOARD), f"Draining {request.target}."
+            return requests.drain(
+                status, request.target, FROM_DASHBOARD
+            ), f"Draining {request.target}."
         case "scale":
             return requests.scale(status, request.workers), f"Scaling to {request.workers} workers."
         case "checkpoint":
             return requests.checkpoint(status, FROM_DASHBOARD), "Checkpoint requested."
         case "stop":
-            return JobStopRequested(reason=FROM_DASHBOARD), "Stopping the run after a final checkpoint."
+            return JobStopRequested(
+                reason=FROM_DASHBOARD
+            ), "Stopping the run after a final checkpoint."
         case "silence":
             seconds = min(max(request.seconds, 0.0), MAX_SILENCE)
-            event = requests.silence(request.alert, request.target, seconds=seconds, now=now, reason=FROM_DASHBOARD)
+            event = requests.silence(
+                request.alert, request.target, seconds=seconds, now=now, reason=FROM_DASHBOARD
+            )
             return event, f"Silenced {request.alert}."
     raise UsageError(f"unknown dashboard action {request.action!r}")
 

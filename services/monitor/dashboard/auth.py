@@ -26,14 +26,25 @@ _log = log.get("monitor")
 def load_policy(settings: MonitorSettings, *, secured: bool) -> tuple[AccessPolicy, Path | None]:
     """Return the access policy and the file that holds its token.
 
-    If the token cannot be loaded, the dashboard is locked and the file is None. The alerts must work regardless.
+    If the token cannot be loaded, the dashboard is locked and the file is None. The alerts must
+    work regardless.
     """
-    names = (socket.gethostname(), *split_list(f"{settings.monitor_host},{settings.monitor_allowed_hosts}"))
+    names = (
+        socket.gethostname(),
+        *split_list(f"{settings.monitor_host},{settings.monitor_allowed_hosts}"),
+    )
     try:
-        file = Path(settings.monitor_token_file or Home.at(os.environ.get("REKNIT_HOME", "")).root / TOKEN_FILE)
+        file = Path(
+            settings.monitor_token_file
+            or Home.at(os.environ.get("REKNIT_HOME", "")).root / TOKEN_FILE
+        )
         return AccessPolicy(_load_token(file), names, secured), file.absolute()
     except UsageError as error:
-        _log.error("dashboard is locked: failed to load the access token", reason=str(error), hint=error.hint)
+        _log.error(
+            "dashboard is locked: failed to load the access token",
+            reason=str(error),
+            hint=error.hint,
+        )
         return AccessPolicy(None, names, secured), None
 
 
@@ -52,7 +63,9 @@ def _load_token(file: Path) -> str:
     if not found:
         raise UsageError(
             f"the token file {file} is empty",
-            hint="write a long random string to the file, or delete the file to generate a new token",
+            hint=(
+                "write a long random string to the file, or delete the file to generate a new token"
+            ),
         )
     return found
 
@@ -62,7 +75,9 @@ def enforce(app: ASGIApp, policy: AccessPolicy) -> ASGIApp:
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         rejection = policy.check(scope["path"], Headers(scope=scope))
-        handler = app if rejection is None else PlainTextResponse(rejection.message, rejection.status)
+        handler = (
+            app if rejection is None else PlainTextResponse(rejection.message, rejection.status)
+        )
         await handler(scope, receive, send)
 
     return guarded

@@ -1,6 +1,7 @@
 """Streams the snapshot of a job to browsers as server-sent events: first in full, and then as patches.
 
-Snapshots are computed only while a browser is connected, and are shared by all browsers that display the same job.
+Snapshots are computed only while a browser is connected, and are shared by all browsers that
+display the same job.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 UPDATE_INTERVAL = 0.25  # Minimum number of seconds between two snapshots.
-MAX_CPU_FRACTION = 0.05  # Maximum fraction of CPU time spent on snapshots. Large jobs are therefore updated less often.
+# Maximum fraction of CPU time spent on snapshots. Large jobs are therefore updated less often.
+MAX_CPU_FRACTION = 0.05
 KEEP_ALIVE = 15.0
 _MAX_PATCHES = 20  # Number of recent patches that are kept for slow clients.
 
@@ -26,8 +28,11 @@ class JobStream:
         jobs: Returns the state of each job, by name.
     """
 
-    def __init__(self, snapshot: Callable[[], dict[str, Any]], jobs: Callable[[], Mapping[str, str]]) -> None:
-        self._snapshot, self._jobs = snapshot, jobs
+    def __init__(
+        self, snapshot: Callable[[], dict[str, Any]], jobs: Callable[[], Mapping[str, str]]
+    ) -> None:
+        self._snapshot = snapshot
+        self._jobs = jobs
         self._current: dict[str, Any] = {}
         self._version = 0
         self._patches: deque[tuple[int, str]] = deque(maxlen=_MAX_PATCHES)
@@ -44,7 +49,9 @@ class JobStream:
             self._version += 1
             self._current = current
             self._patches.append((self._version, json.dumps(changes)))
-        self._next = now + max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION) - 0.01
+        self._next = (
+            now + max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION) - 0.01
+        )
 
     def since(self, number: int) -> tuple[int, list[str]]:
         """Return the latest version of the dashboard data, and the server-sent events for a client at `number`."""
@@ -58,7 +65,8 @@ class JobStream:
 
 async def messages(stream: JobStream, clock: Callable[[], float]) -> AsyncIterator[str]:
     """Yield the server-sent events of a job, with periodic keep-alive comments while nothing changes."""
-    number, idle_seconds = 0, 0.0
+    number = 0
+    idle_seconds = 0.0
     while True:
         stream.refresh(clock())
         number, changes = stream.since(number)
@@ -74,7 +82,8 @@ async def messages(stream: JobStream, clock: Callable[[], float]) -> AsyncIterat
 def patch(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON merge patch (RFC 7386) that turns `before` into `after`.
 
-    The patch is empty if the two are equal. Neither may contain None, which marks a deleted key in a patch.
+    The patch is empty if the two are equal. Neither may contain None, which marks a deleted key in
+    a patch.
     """
     changes: dict[str, Any] = {name: None for name in before if name not in after}
     for name, value in after.items():

@@ -40,8 +40,10 @@ from .event_stream import JobStream, messages
 from .snapshot import curves, runs, snapshot, spans, state_of
 
 _HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
-    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
@@ -56,8 +58,10 @@ class Jobs:
 
     views: Callable[[], Mapping[str, View]]  # Returns the state of each job, by name.
     clock: Callable[[], float]  # Returns the time on the clock that the views use.
-    publish: Callable[[str, Event], Awaitable[object]] | None = None  # None if the dashboard is read-only.
-    output: Callable[[View, str], Awaitable[str]] | None = None  # Returns the latest output of a worker.
+    # None if the dashboard is read-only.
+    publish: Callable[[str, Event], Awaitable[object]] | None = None
+    # Returns the latest output of a worker.
+    output: Callable[[View, str], Awaitable[str]] | None = None
     live: bool = True  # False if the jobs are not running, and only their event log is available.
 
 
@@ -82,7 +86,10 @@ class _Handlers:
         self._jobs = jobs
         self._streams: dict[str, JobStream] = {}
         self._files = {
-            f"{prefix}{file.name}": (file.read_bytes(), mimetypes.guess_type(file.name)[0] or "text/plain")
+            f"{prefix}{file.name}": (
+                file.read_bytes(),
+                mimetypes.guess_type(file.name)[0] or "text/plain",
+            )
             for prefix, directory in (("", "static"), ("vendor/", "static/vendor"))
             for file in files("reknit.services.monitor.dashboard").joinpath(directory).iterdir()
             if file.is_file()
@@ -97,14 +104,25 @@ class _Handlers:
     def _find(self, job: str) -> View | None:
         """Return the state of the named job, or of the most recently started job if the name is empty."""
         views = self._jobs.views()
-        return views.get(job) if job else max(views.values(), key=lambda view: view.history.started, default=None)
+        return (
+            views.get(job)
+            if job
+            else max(views.values(), key=lambda view: view.history.started, default=None)
+        )
 
     def _snapshot(self, job: str) -> dict[str, Any]:
         view = self._find(job)
-        return snapshot(view, self._jobs.clock() if self._jobs.live else None) if view is not None else {}
+        return (
+            snapshot(view, self._jobs.clock() if self._jobs.live else None)
+            if view is not None
+            else {}
+        )
 
     def _states(self) -> dict[str, str]:
-        return {name: state_of(view.status, live=self._jobs.live) for name, view in self._jobs.views().items()}
+        return {
+            name: state_of(view.status, live=self._jobs.live)
+            for name, view in self._jobs.views().items()
+        }
 
     def _view(self, request: Request) -> View:
         view = self._find(request.query_params.get("job", ""))
@@ -120,10 +138,13 @@ class _Handlers:
             self._view(request)
         stream = self._streams.get(job)
         if stream is None:
-            if len(self._streams) >= MAX_STREAMS:  # Clients that use the evicted stream keep their reference to it.
+            # Clients that use the evicted stream keep their reference to it.
+            if len(self._streams) >= MAX_STREAMS:
                 self._streams.pop(next(iter(self._streams)))
             stream = self._streams[job] = JobStream(lambda: self._snapshot(job), self._states)
-        return StreamingResponse(messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_LIVE)
+        return StreamingResponse(
+            messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_LIVE
+        )
 
     async def charts(self, request: Request) -> Response:
         query = request.query_params
@@ -131,19 +152,27 @@ class _Handlers:
             since, until = float(query.get("since", 0)), float(query.get("until", math.inf))
             most = int(query.get("most", 600))
         except ValueError:
-            raise HTTPException(400, "the parameters 'since', 'until' and 'most' must be numbers") from None
+            raise HTTPException(
+                400, "the parameters 'since', 'until' and 'most' must be numbers"
+            ) from None
         return JSONResponse(curves(self._view(request).history, since, until, most), headers=_LIVE)
 
     async def change(self, request: Request) -> Response:
         generation = request.query_params.get("generation", "")
-        found = spans(self._view(request).history, int(generation) if generation.isdecimal() else -1)
+        found = spans(
+            self._view(request).history, int(generation) if generation.isdecimal() else -1
+        )
         return JSONResponse(found, headers=_LIVE)
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)
         if view.is_abridged:
-            return JSONResponse({"error": "the monitor is still reading the job's history"}, 503, headers=_LIVE)
-        return JSONResponse(view.report() | {"state": state_of(view.status, live=self._jobs.live)}, headers=_LIVE)
+            return JSONResponse(
+                {"error": "the monitor is still reading the job's history"}, 503, headers=_LIVE
+            )
+        return JSONResponse(
+            view.report() | {"state": state_of(view.status, live=self._jobs.live)}, headers=_LIVE
+        )
 
     async def runs(self, request: Request) -> Response:
         view = self._view(request)
@@ -152,14 +181,19 @@ class _Handlers:
     # -------------------------------------------------------------------------- Routes that require the access token
 
     async def output(self, request: Request) -> Response:
-        view, worker = self._view(request), request.query_params.get("worker", "")
+        view = self._view(request)
+        worker = request.query_params.get("worker", "")
         if worker not in view.status.workers or self._jobs.output is None:
             raise HTTPException(404, "worker not found")
-        return Response(await self._jobs.output(view, worker), media_type="text/plain", headers=_LIVE)
+        return Response(
+            await self._jobs.output(view, worker), media_type="text/plain", headers=_LIVE
+        )
 
     async def ask(self, request: Request) -> Response:
         if self._jobs.publish is None:
-            return JSONResponse({"error": "the dashboard is read-only because the job is not running"}, 409)
+            return JSONResponse(
+                {"error": "the dashboard is read-only because the job is not running"}, 409
+            )
         try:
             action = read(await request.body())
             view = self._jobs.views().get(action.job)
@@ -181,14 +215,16 @@ AGENT_TIMEOUT = 1.5  # Seconds to wait for the agent's reply.
 async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
     """Return the latest output of a worker.
 
-    The output is requested from the worker's agent. If `bus` is None or the agent does not reply, it is read from the
-    local log file, or else from the worker's exit event.
+    The output is requested from the worker's agent. If `bus` is None or the agent does not reply,
+    it is read from the local log file, or else from the worker's exit event.
     """
     known = view.status.workers[worker]
     output: bytes | None = None
     if bus is not None and known.node:
         try:
-            output = await bus.ask(service_of(view.job), known.node, worker.encode(), timeout=AGENT_TIMEOUT)
+            output = await bus.ask(
+                service_of(view.job), known.node, worker.encode(), timeout=AGENT_TIMEOUT
+            )
         except ReknitError:
             output = None
     if not output:

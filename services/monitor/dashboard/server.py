@@ -31,7 +31,9 @@ from .auth import enforce
 from .routes import Jobs, routes
 
 
-def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool], policy: AccessPolicy) -> Starlette:
+def application(
+    jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool], policy: AccessPolicy
+) -> Starlette:
     """Create the ASGI application that serves the dashboard, the Prometheus metrics and the health probes."""
 
     async def metrics(request: Request) -> Response:
@@ -42,7 +44,11 @@ def application(jobs: Jobs, collector: MetricsCollector, ready: Callable[[], boo
         return PlainTextResponse("alive\n")
 
     async def readyz(_request: Request) -> Response:
-        return PlainTextResponse("ready\n") if ready() else PlainTextResponse("not ready\n", status_code=503)
+        return (
+            PlainTextResponse("ready\n")
+            if ready()
+            else PlainTextResponse("not ready\n", status_code=503)
+        )
 
     return Starlette(
         routes=[
@@ -82,10 +88,13 @@ async def serving(
 ) -> AsyncIterator[None]:
     """Serve `app` in the background while the context is active.
 
-    If the port cannot be bound, the error is logged and the bind is retried, so the monitor keeps running.
-    `on_listening` is called with the URL (`http://host:port`) and the port once the socket is bound.
+    If the port cannot be bound, the error is logged and the bind is retried, so the monitor keeps
+    running. `on_listening` is called with the URL (`http://host:port`) and the port once the socket
+    is bound.
     """
-    config = uvicorn.Config(app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
+    config = uvicorn.Config(
+        app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1
+    )
     server = _Server(config)
     task = asyncio.create_task(_serve(server, settings, on_listening))
     try:
@@ -98,18 +107,24 @@ async def serving(
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _serve(server: _Server, settings: MonitorSettings, on_listening: Callable[[str, int], None]) -> None:
+async def _serve(
+    server: _Server, settings: MonitorSettings, on_listening: Callable[[str, int], None]
+) -> None:
     last_error = ""
     port_file = os.environ.get(MONITOR_PORT_FILE, "")
     host = settings.monitor_host or loopback()
     while True:
         try:
-            listener = _listen_on_previous_port(host, settings, port_file) or listen(host, settings.monitor_port)
+            listener = _listen_on_previous_port(host, settings, port_file) or listen(
+                host, settings.monitor_port
+            )
             break
         except UsageError as error:
             if str(error) != last_error:
                 last_error = str(error)
-                _log.error("failed to start the dashboard; will retry", reason=last_error, hint=error.hint)
+                _log.error(
+                    "failed to start the dashboard; will retry", reason=last_error, hint=error.hint
+                )
                 _write_port_file(port_file, f"{last_error}; {error.hint}")
             await asyncio.sleep(BIND_AGAIN)
     port = listener.getsockname()[1]
@@ -119,7 +134,9 @@ async def _serve(server: _Server, settings: MonitorSettings, on_listening: Calla
     await server.serve(sockets=[listener])
 
 
-def _listen_on_previous_port(host: str, settings: MonitorSettings, port_file: str) -> socket.socket | None:
+def _listen_on_previous_port(
+    host: str, settings: MonitorSettings, port_file: str
+) -> socket.socket | None:
     """Try to reuse the previous monitor's port if no port is configured, so that open dashboards can reconnect."""
     file = Path(port_file)
     if settings.monitor_port or not file.is_file():
@@ -131,12 +148,16 @@ def _listen_on_previous_port(host: str, settings: MonitorSettings, port_file: st
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket, on a free port if `port` is 0. Raise `UsageError` if it cannot be bound."""
+    """Return a listening socket, on a free port if `port` is 0.
+
+    Raise `UsageError` if it cannot be bound.
+    """
     try:
         listener = socket.socket(family_of(host))
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {host!r}: {error.strerror}", hint="set REKNIT_MONITOR_HOST to an address of this machine"
+            f"cannot listen on {host!r}: {error.strerror}",
+            hint="set REKNIT_MONITOR_HOST to an address of this machine",
         ) from error
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:

@@ -14,24 +14,37 @@ from reknit.services.monitor.state import View
 from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 
 # ---------------------------------------------------------------------------------------------------- The current state
-# Collections (workers, alerts, membership changes) are keyed by name, so that a patch contains only the entries that
-# changed. Null values are omitted, because null marks a deletion in a patch.
+# Collections (workers, alerts, membership changes) are keyed by name, so that a patch contains only
+# the entries that changed. Null values are omitted, because null marks a deletion in a patch.
 
 
 JsonObject = dict[str, Any]
 MIN_DISPLAY_SECONDS = (
-    2.0  # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
+    # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
+    2.0
 )
 ROUTINE_PHASES = ("compute", "reduce", "user")
 _PROGRESS_FIELDS = (
-    *("committed", "steps", "epoch", "epochs", "loss", "loss_finite", "step_seconds", "computed_again"),
+    *(
+        "committed",
+        "steps",
+        "epoch",
+        "epochs",
+        "loss",
+        "loss_finite",
+        "step_seconds",
+        "computed_again",
+    ),
     "snapshot_step",
 )
 _WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts")
 
 
 def state_of(status: Status, *, live: bool) -> str:
-    """Return the job's state for the dashboard. A stored event log cannot show whether nodes are still running."""
+    """Return the job's state for the dashboard.
+
+    A stored event log cannot show whether nodes are still running.
+    """
     known = live or status.finished is not None or status.spec is None or status.interrupted
     return status.state if known else "unknown"
 
@@ -39,17 +52,24 @@ def state_of(status: Status, *, live: bool) -> str:
 def snapshot(view: View, now: float | None) -> JsonObject:
     """Return the data that the dashboard displays for a job, except time series and spans, which it fetches separately.
 
-    `now` is the current monotonic time, or None if the job is not running and only its event log is available.
+    `now` is the current monotonic time, or None if the job is not running and only its event log is
+    available.
     """
-    status, details = view.status, report(view.status, now)
-    progress, state = details["progress"], state_of(status, live=now is not None)
+    status = view.status
+    details = report(view.status, now)
+    progress = details["progress"]
+    state = state_of(status, live=now is not None)
     return _without_none(
         {
-            **{name: details[name] for name in ("job", "run", "script", "mode", "root_worker", "state_hash")},
+            **{
+                name: details[name]
+                for name in ("job", "run", "script", "mode", "root_worker", "state_hash")
+            },
             "state": state,
             "resume": details["resume"]["mismatch"] or details["resume"]["test"],
             "rollbacks": details["numerical_faults"]["rollbacks"],
-            "reason": details["reason"] if state == status.state else "",  # It applies only to the logged state.
+            # It applies only to the logged state.
+            "reason": details["reason"] if state == status.state else "",
             "started": view.history.started,
             "training_started": view.history.training_started,
             "latest": view.history.latest,
@@ -71,7 +91,9 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             "servers": {s["server"]: s for s in details["reduction"]["servers"]},
             "reduction": details["reduction"]["reason"],
             "alerts": {f"{a['alert']} {a['subject']}": a for a in details["alerts"]},
-            "checkpoint": _without_none({name: details["checkpoint"][name] for name in ("requested", "failed")}),
+            "checkpoint": _without_none(
+                {name: details["checkpoint"][name] for name in ("requested", "failed")}
+            ),
             **_history_fields(view.history, status, live=now is not None),
         }
     )
@@ -106,17 +128,22 @@ def _run(run: Run, status: Status, *, live: bool) -> JsonObject:
     names = ("started", "ended", "outcome", "steps", "samples", "changes", "workers")
     fields = {name: getattr(run, name) for name in names}
     if run.run == status.run:
-        fields |= {"outcome": state_of(status, live=live), "ended": run.ended if status.finished or not live else 0.0}
+        fields |= {
+            "outcome": state_of(status, live=live),
+            "ended": run.ended if status.finished or not live else 0.0,
+        }
     return _without_none(fields | {"loss": run.loss[-1].mean if run.loss else None})
 
 
 def _worker_row(worker: JsonObject) -> JsonObject:
     """Return a worker's row in the dashboard's table.
 
-    The worker's current phase (such as compute or reduce) changes constantly, so it is included only if it is unusual
-    or has lasted long.
+    The worker's current phase (such as compute or reduce) changes constantly, so it is included
+    only if it is unusual or has lasted long.
     """
-    fields = {name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]}
+    fields = {
+        name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]
+    }
     if "rank" in worker:
         fields.setdefault("note", f"rank {worker['rank']}")
     phase = worker.get("phase")
@@ -130,14 +157,17 @@ def _worker_row(worker: JsonObject) -> JsonObject:
             "slots": worker["slots"],
             "slot_seconds": _round_significant(worker["compute_seconds"], 2),
             "memory": _round_significant(worker["rss"], 2),
-            "silent": int(worker["silent"]) if (worker.get("silent") or 0.0) >= MIN_DISPLAY_SECONDS else None,
+            "silent": int(worker["silent"])
+            if (worker.get("silent") or 0.0) >= MIN_DISPLAY_SECONDS
+            else None,
         }
     )
 
 
 def _node(status: Status, details: JsonObject, now: float | None) -> JsonObject:
     node = status.nodes[details["node"]]
-    heartbeat, last_heartbeat = node.heartbeat, node.last_heartbeat
+    heartbeat = node.heartbeat
+    last_heartbeat = node.last_heartbeat
     silent = now - last_heartbeat if last_heartbeat is not None and now is not None else 0.0
     return _without_none(
         {
@@ -169,7 +199,9 @@ def _round_significant(value: float | None, digits: int = 3) -> float | None:
 MAX_POINTS = 2000
 
 
-def curves(history: History, since: float = 0.0, until: float = math.inf, most: int = 600) -> JsonObject:
+def curves(
+    history: History, since: float = 0.0, until: float = math.inf, most: int = 600
+) -> JsonObject:
     """Return the time series of the current run between two Unix times, with at most `most` points each."""
     most = min(max(most, 2), MAX_POINTS)
 
@@ -215,9 +247,14 @@ def _short(value: float) -> float:
 def spans(history: History, generation: int) -> list[JsonObject]:
     """Return the timed stages of a membership change, from detection to the first completed step, in order."""
     lines: Iterable[JsonObject] = (
-        dataclasses.asdict(line) for c in history.changes.known if c.generation == generation for line in c.spans
+        dataclasses.asdict(line)
+        for c in history.changes.known
+        if c.generation == generation
+        for line in c.spans
     )
-    return sorted(lines, key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"]))
+    return sorted(
+        lines, key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"])
+    )
 
 
 def runs(history: History, status: Status) -> JsonObject:

@@ -1,7 +1,8 @@
 """A process that serves the dashboard of one job from its event log, without the monitor service.
 
-It raises no alerts. By default it reads the log once and disconnects from the broker, and the arguments after the job's
-name are the nodes whose launchers are known to have exited. With `--live` it keeps following the job.
+It raises no alerts. By default it reads the log once and disconnects from the broker, and the
+arguments after the job's name are the nodes whose launchers are known to have exited. With `--live`
+it keeps following the job.
 """
 
 from __future__ import annotations
@@ -62,7 +63,9 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
         await bus.subscribe_heartbeats(on_heartbeat, job=job)
     else:
         await bus.close()  # Disconnect so that the broker can be stopped.
-        views[job] = dataclasses.replace(views[job], status=with_exited_launchers(views[job].status, exited))
+        views[job] = dataclasses.replace(
+            views[job], status=with_exited_launchers(views[job].status, exited)
+        )
 
     jobs = Jobs(
         views=lambda: views,
@@ -73,7 +76,9 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     )
     policy, _ = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
     collector = MetricsCollector(jobs.views, jobs.clock)
-    async with serving(application(jobs, collector, lambda: True, policy), settings, lambda _address, _port: None):
+    async with serving(
+        application(jobs, collector, lambda: True, policy), settings, lambda _address, _port: None
+    ):
         await stopped.wait()
     await bus.close()
 

@@ -44,7 +44,8 @@ class Sender:
     Args:
         to: The name of the recipient in logs and metrics.
         deliver: Delivers a batch of notifications for one job. Raises `DeliveryError` on failure.
-        wait: Seconds for which further notifications are collected into a batch. None disables batching.
+        wait: Seconds for which further notifications are collected into a batch. None disables
+            batching.
         severities: The severities of the alerts to deliver.
         renewed: Whether active alerts must be sent again periodically.
     """
@@ -78,7 +79,10 @@ class Sender:
 
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
-        """Deliver notifications while the context is active. On exit, wait briefly for the queue to drain."""
+        """Deliver notifications while the context is active.
+
+        On exit, wait briefly for the queue to drain.
+        """
         task = asyncio.create_task(self._send_all())
         try:
             yield
@@ -107,7 +111,9 @@ class Sender:
 
     async def _deliver_with_retries(self, notifications: Sequence[Notification]) -> None:
         try:
-            async for attempt in stamina.retry_context(on=DeliveryError, attempts=5, timeout=60.0, wait_max=10.0):
+            async for attempt in stamina.retry_context(
+                on=DeliveryError, attempts=5, timeout=60.0, wait_max=10.0
+            ):
                 with attempt:
                     await self._deliver(notifications)
             self.sent += len(notifications)
@@ -116,7 +122,9 @@ class Sender:
 
     def _drop(self, count: int, reason: str) -> None:
         self.dropped += count
-        _log.warning("failed to send an alert notification", to=self.to, dropped=self.dropped, reason=reason)
+        _log.warning(
+            "failed to send an alert notification", to=self.to, dropped=self.dropped, reason=reason
+        )
 
 
 # ------------------------------------------------------------------------------------------------------------- Webhooks
@@ -125,7 +133,9 @@ class Sender:
 WEBHOOK_TIMEOUT = 5.0
 
 
-def _webhook_delivery(url: str, format_: Format) -> Callable[[Sequence[Notification]], Awaitable[None]]:
+def _webhook_delivery(
+    url: str, format_: Format
+) -> Callable[[Sequence[Notification]], Awaitable[None]]:
     """Return a function that posts notifications to `url`, with the first one's ID as the `Idempotency-Key`."""
 
     async def deliver(notifications: Sequence[Notification]) -> None:
@@ -156,13 +166,23 @@ COMMAND_TIMEOUT = 30.0
 def _command_delivery(command: str) -> Callable[[Sequence[Notification]], Awaitable[None]]:
     """Return a function that delivers notifications by running a shell command.
 
-    The command receives a headline as `$1`, the full text as `$2`, and one line of JSON per alert on stdin. A nonzero
-    exit code or a run time of more than 30 seconds counts as a failure, and is retried.
+    The command receives a headline as `$1`, the full text as `$2`, and one line of JSON per alert
+    on stdin. A nonzero exit code or a run time of more than 30 seconds counts as a failure, and is
+    retried.
     """
 
     async def deliver(notifications: Sequence[Notification]) -> None:
-        argv = ("/bin/sh", "-c", command, "reknit-alert", headline(notifications), text(notifications))
-        lines = "".join(json.dumps(notification.plain()) + "\n" for notification in notifications).encode()
+        argv = (
+            "/bin/sh",
+            "-c",
+            command,
+            "reknit-alert",
+            headline(notifications),
+            text(notifications),
+        )
+        lines = "".join(
+            json.dumps(notification.plain()) + "\n" for notification in notifications
+        ).encode()
         try:
             await user_command.run(argv, timeout_seconds=COMMAND_TIMEOUT, stdin=lines)
         except OSError as error:
@@ -193,7 +213,9 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
             )
         )
     if command:
-        found.append(Sender("command", _command_delivery(command), wait=GROUP_SECONDS, severities=severities))
+        found.append(
+            Sender("command", _command_delivery(command), wait=GROUP_SECONDS, severities=severities)
+        )
     return found
 
 
@@ -210,7 +232,12 @@ class Notifier:
     def notify(self, notification: Notification) -> None:
         """Write a notification to the monitor's log, and queue it for delivery unless it is silenced."""
         alert = notification.alert
-        fields = {"job": notification.job, "alert": alert.alert, "subject": alert.subject, "number": alert.number}
+        fields = {
+            "job": notification.job,
+            "alert": alert.alert,
+            "subject": alert.subject,
+            "number": alert.number,
+        }
         if notification.silenced:
             fields["silenced"] = True
         is_problem = alert.state == "raised" and alert.severity != "info"
@@ -221,11 +248,13 @@ class Notifier:
                 sender.put(notification)
 
     @contextlib.asynccontextmanager
-    async def sending(self, active_alerts: Callable[[], Iterable[Notification]]) -> AsyncIterator[None]:
+    async def sending(
+        self, active_alerts: Callable[[], Iterable[Notification]]
+    ) -> AsyncIterator[None]:
         """Deliver alert notifications in the background while the context is active.
 
-        `active_alerts` returns the active alerts that are not silenced, for recipients that need them resent
-        periodically.
+        `active_alerts` returns the active alerts that are not silenced, for recipients that need
+        them resent periodically.
         """
         async with Tasks() as tasks, contextlib.AsyncExitStack() as stack:
             tasks.start(self._renew(active_alerts))

@@ -24,9 +24,11 @@ _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 class Format:
     """The payload format of an alert webhook, and whether its receiver expects batched or repeated alerts."""
 
-    body: Callable[[Sequence[Notification]], Any]  # Converts the ordered notifications of one job to a JSON value.
+    # Converts the ordered notifications of one job to a JSON value.
+    body: Callable[[Sequence[Notification]], Any]
     batched: bool = True  # Whether one payload can hold several notifications.
-    waits: bool = True  # Whether to wait for further notifications, so that people receive fewer messages.
+    # Whether to wait for further notifications, so that people receive fewer messages.
+    waits: bool = True
     renewed: bool = False  # Whether active alerts must be sent again periodically.
 
 
@@ -40,7 +42,10 @@ def slack(notifications: Sequence[Notification]) -> Any:
     """Format notifications for an incoming webhook of Slack, Mattermost, Rocket.Chat or Discord (`…/slack`)."""
     attachments = []
     for group in group_alerts(notification.alert for notification in notifications):
-        lines = [_escaped(group.reason), *([f"_{_escaped(group.suggestion)}_"] if group.suggestion else [])]
+        lines = [
+            _escaped(group.reason),
+            *([f"_{_escaped(group.suggestion)}_"] if group.suggestion else []),
+        ]
         attachments.append(
             {
                 "color": "good" if group.state == "cleared" else _COLORS[group.severity],
@@ -60,7 +65,9 @@ def alertmanager(notifications: Sequence[Notification]) -> Any:
             "labels": _labels(notification),
             "annotations": _annotations(notification),
             "startsAt": _time(notification.since),
-            "endsAt": _time(notification.at + (RESOLVE_TIMEOUT if notification.alert.state == "raised" else 0.0)),
+            "endsAt": _time(
+                notification.at + (RESOLVE_TIMEOUT if notification.alert.state == "raised" else 0.0)
+            ),
         }
         for notification in notifications
     ]
@@ -74,9 +81,13 @@ def alertmanager_webhook(notifications: Sequence[Notification]) -> Any:
             "labels": _labels(notification),
             "annotations": _annotations(notification),
             "startsAt": _time(notification.since),
-            "endsAt": _time(notification.at) if notification.alert.state == "cleared" else "0001-01-01T00:00:00Z",
+            "endsAt": _time(notification.at)
+            if notification.alert.state == "cleared"
+            else "0001-01-01T00:00:00Z",
             "generatorURL": "",
-            "fingerprint": xxhash.xxh3_64_hexdigest(repr(sorted(_labels(notification).items())).encode()),
+            "fingerprint": xxhash.xxh3_64_hexdigest(
+                repr(sorted(_labels(notification).items())).encode()
+            ),
         }
         for notification in notifications
     ]
@@ -108,13 +119,17 @@ def format_for(url: str) -> str:
     parts = urlsplit(url)
     if parts.path.rstrip("/").endswith("/api/v2/alerts"):
         return "alertmanager"
-    chat = parts.hostname == "hooks.slack.com" or (parts.hostname == "discord.com" and parts.path.endswith("/slack"))
+    chat = parts.hostname == "hooks.slack.com" or (
+        parts.hostname == "discord.com" and parts.path.endswith("/slack")
+    )
     return "slack" if chat else "json"
 
 
 def headline(notifications: Sequence[Notification]) -> str:
     """Return a one-line summary of a batch of notifications for one job."""
-    raised = [notification.alert for notification in notifications if notification.alert.state == "raised"]
+    raised = [
+        notification.alert for notification in notifications if notification.alert.state == "raised"
+    ]
     job = f"job {notifications[0].job}"
     if not raised:
         return f"{job}: {format_count(len(notifications), 'alert')} cleared"
@@ -127,14 +142,19 @@ def text(notifications: Sequence[Notification]) -> str:
     """Return a readable description of notifications, with one line per group of similar alerts."""
     groups = group_alerts(notification.alert for notification in notifications)
     return "\n".join(
-        f"{title_of(group)}: {group.reason}" + (f" ({group.suggestion})" if group.suggestion else "")
+        f"{title_of(group)}: {group.reason}"
+        + (f" ({group.suggestion})" if group.suggestion else "")
         for group in groups
     )
 
 
 def title_of(group: AlertGroup) -> str:
     """Return the title of an alert group, such as `worker-lost (critical)` or `worker-lost resolved`."""
-    return f"{group.alert} resolved" if group.state == "cleared" else f"{group.alert} ({group.severity})"
+    return (
+        f"{group.alert} resolved"
+        if group.state == "cleared"
+        else f"{group.alert} ({group.severity})"
+    )
 
 
 def _labels(notification: Notification) -> dict[str, str]:
@@ -149,7 +169,9 @@ def _labels(notification: Notification) -> dict[str, str]:
 
 def _annotations(notification: Notification) -> dict[str, str]:
     alert = notification.alert
-    return {"summary": alert.reason} | ({"description": alert.suggestion} if alert.suggestion else {})
+    return {"summary": alert.reason} | (
+        {"description": alert.suggestion} if alert.suggestion else {}
+    )
 
 
 def _common(of: Sequence[dict[str, str]]) -> dict[str, str]:

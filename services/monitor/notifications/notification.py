@@ -43,18 +43,22 @@ class Notification:
 
 
 # ------------------------------------------------------------------------------------------------------------- Silences
-# An alert that was raised during a silence is sent when the silence expires, if it is still active. If a raised alert
-# was sent, its resolution is always sent too, even during a silence, so that recipients do not keep a stale alert.
+# An alert that was raised during a silence is sent when the silence expires, if it is still active.
+# If a raised alert was sent, its resolution is always sent too, even during a silence, so that
+# recipients do not keep a stale alert.
 
 
 Muted = Mapping[Key, Notification]  # Active alerts whose notification was suppressed by a silence.
 
 
-def apply_silences(muted: Muted, status: Status, notification: Notification, at: float) -> tuple[Muted, Notification]:
+def apply_silences(
+    muted: Muted, status: Status, notification: Notification, at: float
+) -> tuple[Muted, Notification]:
     """Suppress an alert notification if a user has silenced the alert.
 
-    Returns the updated set of suppressed alerts, and the notification with its `silenced` flag set accordingly. `at` is
-    the Unix time on the broker's clock at which the alert was raised or cleared.
+    Returns the updated set of suppressed alerts, and the notification with its `silenced` flag set
+    accordingly. `at` is the Unix time on the broker's clock at which the alert was raised or
+    cleared.
     """
     alert = notification.alert
     key = (alert.alert, alert.subject)
@@ -66,7 +70,9 @@ def apply_silences(muted: Muted, status: Status, notification: Notification, at:
     return {**others, key: notification}, dataclasses.replace(notification, silenced=True)
 
 
-def expire_silences(muted: Muted, status: Status, at: float) -> tuple[Muted, tuple[Notification, ...]]:
+def expire_silences(
+    muted: Muted, status: Status, at: float
+) -> tuple[Muted, tuple[Notification, ...]]:
     """Return the alerts that are still silenced at time `at`, and the notifications for those that no longer are."""
     expired = {key for key in muted if silenced_until(status, *key) <= at}
     if not expired:

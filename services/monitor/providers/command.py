@@ -20,11 +20,15 @@ class Command:
             self._argv = shlex.split(command)
         except ValueError as error:
             raise UsageError(
-                f"invalid provider command {command!r}: {error}", hint="use shell syntax for quoting"
+                f"invalid provider command {command!r}: {error}",
+                hint="use shell syntax for quoting",
             ) from error
 
     async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
-        """Run the user's scaling command for the requested number of nodes. Its background processes keep running."""
+        """Run the user's scaling command for the requested number of nodes.
+
+        Its background processes keep running.
+        """
         argv = (*self._argv, wanted.job, str(wanted.nodes))
         current = " ".join(wanted.current_nodes)
         await user_command.run(argv, timeout_seconds=COMMAND_TIMEOUT, REKNIT_NODES_CURRENT=current)

@@ -1,10 +1,11 @@
 """A node provider that scales a Kubernetes Job or StatefulSet, with one pod per node.
 
-`kubernetes:job/NAME` sets `parallelism` and `completions` of an indexed Job. `kubernetes:statefulset/NAME` updates the
-scale subresource. `{job}` in the name is replaced with the name of the reknit job.
+`kubernetes:job/NAME` sets `parallelism` and `completions` of an indexed Job.
+`kubernetes:statefulset/NAME` updates the scale subresource. `{job}` in the name is replaced with
+the name of the reknit job.
 
-Inside a pod, the provider uses the pod's service account. Elsewhere, run `kubectl proxy` and append its address to the
-name, as in `kubernetes:job/NAME@http://127.0.0.1:8001`.
+Inside a pod, the provider uses the pod's service account. Elsewhere, run `kubectl proxy` and append
+its address to the name, as in `kubernetes:job/NAME@http://127.0.0.1:8001`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from .provider import ProviderRequest
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT = 15.0
-_JOB, _SET = "job", "statefulset"
+_JOB = "job"
+_SET = "statefulset"
 
 
 class Kubernetes:
@@ -47,33 +49,41 @@ class Kubernetes:
             )
         self._account = account
         if not self._server:
-            host, port = os.environ.get("KUBERNETES_SERVICE_HOST"), os.environ.get("KUBERNETES_SERVICE_PORT", "443")
+            host = os.environ.get("KUBERNETES_SERVICE_HOST")
+            port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
             if not host:
                 raise UsageError(
-                    "cannot find the Kubernetes API server because the monitor is not running in a pod",
+                    "cannot find the Kubernetes API server because the monitor is not running in "
+                    "a pod",
                     hint="run `kubectl proxy` and use kubernetes:job/NAME@http://127.0.0.1:8001",
                 )
             self._server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
     async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
-        """Set the number of pods. When scaling down, Kubernetes terminates the pods with the highest indexes."""
+        """Set the number of pods.
+
+        When scaling down, Kubernetes terminates the pods with the highest indexes.
+        """
         await asyncio.to_thread(self._scale, wanted.job, wanted.nodes)
         return ()
 
     def _scale(self, job: str, nodes: int) -> None:
-        name, namespace = self._name.replace("{job}", job), self._read("namespace") or "default"
+        name = self._name.replace("{job}", job)
+        namespace = self._read("namespace") or "default"
         if self._kind == _JOB:
             # An indexed Job allows these two fields to change only together.
             path = f"/apis/batch/v1/namespaces/{namespace}/jobs/{name}"
             self._patch(path, {"spec": {"parallelism": nodes, "completions": nodes}})
         else:
             self._patch(
-                f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale", {"spec": {"replicas": nodes}}
+                f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale",
+                {"spec": {"replicas": nodes}},
             )
 
     def _patch(self, path: str, change: dict[str, Any]) -> None:
         headers = {"Content-Type": "application/merge-patch+json", "Accept": "application/json"}
-        if token := self._read("token"):  # Kubernetes rotates the token, so read it for each request.
+        # Kubernetes rotates the token, so read it for each request.
+        if token := self._read("token"):
             headers["Authorization"] = f"Bearer {token}"
         url = self._server.rstrip("/") + path
         request = urllib.request.Request(url, json.dumps(change).encode(), headers, method="PATCH")  # noqa: S310
@@ -84,10 +94,13 @@ class Kubernetes:
                 response.read()
         except urllib.error.HTTPError as error:
             raise OSError(
-                f"Kubernetes rejected the request for {path} ({error.code}): {_message(error.read())}"
+                f"Kubernetes rejected the request for {path} ({error.code}): "
+                f"{_message(error.read())}"
             ) from error
         except HTTPException as error:
-            raise OSError(f"invalid response from the Kubernetes API server {self._server}: {error!r}") from error
+            raise OSError(
+                f"invalid response from the Kubernetes API server {self._server}: {error!r}"
+            ) from error
 
     def _read(self, name: str) -> str:
         try:

@@ -13,13 +13,17 @@ from reknit.config.resolve import NOT_FOR_NEW_NODES
 from .provider import ProviderRequest
 
 NAME = "local"
-"""Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...). It never stops other nodes."""
+"""Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...).
+
+It never stops other nodes.
+"""
 
 
 class LocalProvider:
     """An autoscaling backend that starts additional nodes as processes on the local machine.
 
-    Surplus nodes are drained through the job, because a restarted monitor has no handles for their processes.
+    Surplus nodes are drained through the job, because a restarted monitor has no handles for their
+    processes.
     """
 
     def __init__(self) -> None:
@@ -30,7 +34,11 @@ class LocalProvider:
         self._started = [process for process in self._started if process.poll() is None]
         ours = [node for node in wanted.current_nodes if _is_ours(node)]
         missing = wanted.nodes - len(wanted.current_nodes)
-        free = (name for i in range(1, wanted.nodes + len(ours) + 1) if (name := f"{NAME}-{i}") not in ours)
+        free = (
+            name
+            for i in range(1, wanted.nodes + len(ours) + 1)
+            if (name := f"{NAME}-{i}") not in ours
+        )
         for _, name in zip(range(missing), free, strict=False):
             self._started.append(await asyncio.to_thread(start, wanted, name))
         ours.sort(key=lambda node: -int(node.removeprefix(f"{NAME}-")))
@@ -39,7 +47,18 @@ class LocalProvider:
 
 def command(wanted: ProviderRequest, node: str) -> list[str]:
     """Return the command line that starts a node."""
-    return [sys.executable, "-P", "-m", "reknit", "run", "--job", wanted.job, "--node", node, *wanted.arguments]
+    return [
+        sys.executable,
+        "-P",
+        "-m",
+        "reknit",
+        "run",
+        "--job",
+        wanted.job,
+        "--node",
+        node,
+        *wanted.arguments,
+    ]
 
 
 def start(wanted: ProviderRequest, node: str) -> subprocess.Popen[bytes]:
@@ -49,7 +68,12 @@ def start(wanted: ProviderRequest, node: str) -> subprocess.Popen[bytes]:
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / f"node-{node}.log").open("ab") as out:
         return subprocess.Popen(
-            command(wanted, node), env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
+            command(wanted, node),
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=out,
+            start_new_session=True,
         )
 
 

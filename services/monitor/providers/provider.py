@@ -1,7 +1,7 @@
 """The interface of node providers, which start and stop nodes until a job has the requested number.
 
-A request holds the total number of nodes instead of a difference, so repeating it is harmless. Surplus nodes are
-stopped gracefully, at a step boundary.
+A request holds the total number of nodes instead of a difference, so repeating it is harmless.
+Surplus nodes are stopped gracefully, at a step boundary.
 """
 
 from __future__ import annotations

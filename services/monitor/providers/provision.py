@@ -34,8 +34,9 @@ class Provisioner:
     def serves(self, job: str, *, secured: bool) -> bool:
         """Return whether the provider may start nodes for `job`.
 
-        A new node runs the submitted script with the monitor's privileges, which a job's credentials do not grant. In a
-        secured cluster, the job must therefore be listed in the `provider_jobs` setting.
+        A new node runs the submitted script with the monitor's privileges, which a job's
+        credentials do not grant. In a secured cluster, the job must therefore be listed in the
+        `provider_jobs` setting.
         """
         return not secured or job in self._trusted
 
@@ -43,14 +44,19 @@ class Provisioner:
         """Ask the node provider to scale a job to the requested number of nodes, without waiting for the result."""
         if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
             _log.warning(
-                "not scaling nodes: in a secured cluster, the job must be listed in provider_jobs", job=wanted.job
+                "not scaling nodes: in a secured cluster, the job must be listed in provider_jobs",
+                job=wanted.job,
             )
         elif self._provider is not None:
             self.tasks.start(self._provide(bus, self._provider, wanted))
 
     @staticmethod
     async def _provide(bus: Bus, provider: Provider, wanted: ProviderRequest) -> None:
-        fields = {"job": wanted.job, "nodes": wanted.nodes, "current_nodes": len(wanted.current_nodes)}
+        fields = {
+            "job": wanted.job,
+            "nodes": wanted.nodes,
+            "current_nodes": len(wanted.current_nodes),
+        }
         try:
             surplus = await provider.provide(wanted)
             _log.info("requested nodes from the provider", **fields)
@@ -62,7 +68,9 @@ class Provisioner:
 
 
 def create_provider(text: str) -> Provider | None:
-    """Create the node provider that a value of the `provider` setting describes. Return None for an empty string.
+    """Create the node provider that a value of the `provider` setting describes.
+
+    Return None for an empty string.
 
     Raises:
         UsageError: If the provider is unknown or cannot be used in this environment.
@@ -81,5 +89,8 @@ def create_provider(text: str) -> Provider | None:
             return Command(argument)
     raise UsageError(
         f"invalid provider setting (REKNIT_PROVIDER): {text!r}",
-        hint="use local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME or command:PATH",
+        hint=(
+            "use local, slurm:SCRIPT, kubernetes:job/NAME, kubernetes:statefulset/NAME or "
+            "command:PATH"
+        ),
     )

@@ -1,7 +1,8 @@
 """The alert rules, grouped by topic.
 
-A rule is a pure function that returns the conditions that hold now. To add one, declare its alert in `AlertType`
-(`reknit/job/status/alerts.py`). Then write the function in one of these modules and add it to that module's `RULES`.
+A rule is a pure function that returns the conditions that hold now. To add one, declare its alert
+in `AlertType` (`reknit/job/status/alerts.py`). Then write the function in one of these modules and
+add it to that module's `RULES`.
 """
 
 from . import (

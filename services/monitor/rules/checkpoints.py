@@ -14,59 +14,106 @@ from .rule import Rule
 
 OVERDUE_FACTOR = 2.0  # A checkpoint is overdue after this multiple of the configured interval.
 MIN_OVERDUE_SECONDS = 30.0
-"""Minimum seconds without a checkpoint before the overdue alert is raised, if the interval is given in steps."""
+"""Minimum seconds without a checkpoint before the overdue alert is raised, if the interval is given
+in steps.
+"""
 
 
 def check_failed(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the latest checkpoint failed. The alert is cleared when another checkpoint is committed."""
+    """Report that the latest checkpoint failed.
+
+    The alert is cleared when another checkpoint is committed.
+    """
     saving = view.status.saving
     if saving.failed:
         kept = (
-            f"the checkpoint of step {saving.step} is intact" if saving.step >= 0 else "there is no earlier checkpoint"
+            f"the checkpoint of step {saving.step} is intact"
+            if saving.step >= 0
+            else "there is no earlier checkpoint"
         )
-        hint = "check the free space and permissions of the storage; the next checkpoint will be attempted as scheduled"
+        hint = (
+            "check the free space and permissions of the storage; the next checkpoint will be "
+            "attempted as scheduled"
+        )
         yield Finding(
-            AlertType.CHECKPOINT_FAILED, view.job, f"failed to save a checkpoint: {saving.failed}; {kept}", hint
+            AlertType.CHECKPOINT_FAILED,
+            view.job,
+            f"failed to save a checkpoint: {saving.failed}; {kept}",
+            hint,
         )
 
 
 def check_overdue(view: View, now: float) -> Iterable[Finding]:
     """Report that no checkpoint was committed for more than twice the checkpoint interval."""
     status = view.status
-    spec, world, saving = status.spec, status.world, status.saving
-    if spec is None or world is None or world.status != "running" or status.finished is not None or status.stopping:
+    spec = status.spec
+    world = status.world
+    saving = status.saving
+    if (
+        spec is None
+        or world is None
+        or world.status != "running"
+        or status.finished is not None
+        or status.stopping
+    ):
         return
     assert view.listening is not None
     step = status.committed if status.mode == "ring" else status.reported.step
     first_step, started_at = saving.started or (0, 0.0)
     saved_step = max(saving.step, saving.restored, first_step)
-    # A script without `State` has no step, and one that has saved its last step may do other work for hours.
+    # A script without `State` has no step, and one that has saved its last step may do other work
+    # for hours.
     if step is None or step <= saved_step:
         return
     elapsed = now - max(saving.at or 0.0, started_at, status.began, view.listening)
     steps = step - saved_step
-    interval = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds).seconds
+    interval = CheckpointSchedule(
+        spec.checkpoint_every_steps, spec.checkpoint_every_seconds
+    ).seconds
     reason = ""
     if elapsed > OVERDUE_FACTOR * interval:
         reason = f"no checkpoint for {elapsed:.0f} s; the interval is {interval:.0f} s"
     elif 0 < spec.checkpoint_every_steps * OVERDUE_FACTOR < steps and elapsed > MIN_OVERDUE_SECONDS:
-        reason = f"no checkpoint for {steps} steps; the interval is {spec.checkpoint_every_steps} steps"
+        reason = (
+            f"no checkpoint for {steps} steps; the interval is {spec.checkpoint_every_steps} steps"
+        )
     if reason:
-        hint = "check that the checkpoint storage responds; if saves are that slow, use a longer interval"
+        hint = (
+            "check that the checkpoint storage responds; if saves are that slow, use a longer "
+            "interval"
+        )
         yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
 
 
 def check_replication(view: View, now: float) -> Iterable[Finding]:
-    """Report that the latest snapshot would not survive the loss of a node. One fault affects many ranks."""
-    errors = [one.replication_error for one in view.recent_heartbeats(now) if one.replication_error is not None]
+    """Report that the latest snapshot would not survive the loss of a node.
+
+    One fault affects many ranks.
+    """
+    errors = [
+        one.replication_error
+        for one in view.recent_heartbeats(now)
+        if one.replication_error is not None
+    ]
     if errors:
-        reason = f"the latest snapshot of {format_count(len(errors), 'rank')} has no replica: {errors[0]}"
-        hint = "check the connection between these nodes; until then, a lost node costs all steps since the checkpoint"
+        reason = (
+            f"the latest snapshot of {format_count(len(errors), 'rank')} has no replica: "
+            f"{errors[0]}"
+        )
+        hint = (
+            "check the connection between these nodes; until then, a lost node costs all steps "
+            "since the checkpoint"
+        )
         yield Finding(AlertType.REPLICATION_FAILED, view.job, reason, hint)
 
 
 RULES = (
     Rule((AlertType.CHECKPOINT_FAILED,), check_failed),
     Rule((AlertType.CHECKPOINT_OVERDUE,), check_overdue),
-    Rule((AlertType.REPLICATION_FAILED,), check_replication, clears_at_end=True, heartbeat_seconds=0.0),
+    Rule(
+        (AlertType.REPLICATION_FAILED,),
+        check_replication,
+        clears_at_end=True,
+        heartbeat_seconds=0.0,
+    ),
 )

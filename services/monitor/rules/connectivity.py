@@ -16,11 +16,12 @@ from . import remediation
 from .rule import Rule
 
 # ---------------------------------------------------------------------------------------------------- Missed heartbeats
-# If no heartbeats arrive at all, the fault is probably in the broker or the network. The rule then raises one alert for
-# the job instead of one for each worker.
+# If no heartbeats arrive at all, the fault is probably in the broker or the network. The rule then
+# raises one alert for the job instead of one for each worker.
 
 
-TIMEOUT = 15.0  # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
+# Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
+TIMEOUT = 15.0
 JOB_TIMEOUT = 10.0
 HEARTBEAT_RELEASE = 1.0
 SERVER_HOLD = 3.0  # After a broker outage, a reduction server may reconnect later than the workers.
@@ -38,20 +39,28 @@ def _already_raised(view: View) -> Iterable[Finding]:
     subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
     for (name, subject), alert in view.raised.items():
         if name == AlertType.HEARTBEATS_MISSED.value.name and subject in subjects:
-            yield Finding(AlertType.HEARTBEATS_MISSED, subject, alert.reason, release=HEARTBEAT_RELEASE)
+            yield Finding(
+                AlertType.HEARTBEATS_MISSED, subject, alert.reason, release=HEARTBEAT_RELEASE
+            )
 
 
 def _workers(view: View, now: float) -> Iterable[Finding]:
-    # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole node.
+    # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole
+    # node.
     if not _running(view) or view.status.mode != "ring":
         return
     for worker in view.status.members:
         last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
         if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
             phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
-            reason = f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} s{phase}"
+            reason = (
+                f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} "
+                f"s{phase}"
+            )
             hint = f"check that {worker.node} is reachable and that process {worker.pid} is running"
-            yield Finding(AlertType.HEARTBEATS_MISSED, worker.worker, reason, hint, release=HEARTBEAT_RELEASE)
+            yield Finding(
+                AlertType.HEARTBEATS_MISSED, worker.worker, reason, hint, release=HEARTBEAT_RELEASE
+            )
 
 
 def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
@@ -66,9 +75,12 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
             if view.status.mode != "ring":
                 hint += (
-                    "; the ranks keep running until --unresponsive-timeout, or join_timeout if the job needs the node"
+                    "; the ranks keep running until --unresponsive-timeout, or join_timeout if "
+                    "the job needs the node"
                 )
-            yield Finding(AlertType.HEARTBEATS_MISSED, node.node, reason, hint, release=HEARTBEAT_RELEASE)
+            yield Finding(
+                AlertType.HEARTBEATS_MISSED, node.node, reason, hint, release=HEARTBEAT_RELEASE
+            )
 
 
 def _job(view: View, now: float) -> Iterable[Finding]:
@@ -79,9 +91,17 @@ def _job(view: View, now: float) -> Iterable[Finding]:
         and view.seconds_subscribed(now) > JOB_TIMEOUT
     ):
         reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
-        hint = "check the broker and the network between it and the workers; training continues without the broker"
+        hint = (
+            "check the broker and the network between it and the workers; training continues "
+            "without the broker"
+        )
         yield Finding(
-            AlertType.HEARTBEATS_MISSED, view.job, reason, hint, hold=JOB_TIMEOUT - 2.0, release=HEARTBEAT_RELEASE
+            AlertType.HEARTBEATS_MISSED,
+            view.job,
+            reason,
+            hint,
+            hold=JOB_TIMEOUT - 2.0,
+            release=HEARTBEAT_RELEASE,
         )
 
 
@@ -89,7 +109,10 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
     """Report the reduction servers that have stopped sending heartbeats without being drained."""
     for name, server in view.status.servers.items():
         if not server.left and now - max(server.last_heartbeat or 0.0, server.since) > TIMEOUT:
-            reason = f"no heartbeat from reduction server {name} at {server.address} for more than {TIMEOUT:.0f} s"
+            reason = (
+                f"no heartbeat from reduction server {name} at {server.address} for more than "
+                f"{TIMEOUT:.0f} s"
+            )
             hint = "restart the server under the same name; training continues without it"
             yield Finding(AlertType.REDUCTION_SERVER_LOST, name, reason, hint, hold=SERVER_HOLD)
 
@@ -99,8 +122,8 @@ def _running(view: View) -> bool:
 
 
 # ---------------------------------------------------------------------------------------------------- Unreachable nodes
-# These nodes are not evicted, because their heartbeats still reach the broker. Without gossip, however, the failure
-# detector has one source of evidence less when a real failure occurs.
+# These nodes are not evicted, because their heartbeats still reach the broker. Without gossip,
+# however, the failure detector has one source of evidence less when a real failure occurs.
 
 
 MAX_HEARTBEAT_AGE = 3.0
@@ -119,16 +142,24 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
         and now - node.last_heartbeat <= MAX_HEARTBEAT_AGE
     }
     reasons = {
-        name: f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
+        name: (
+            f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
+        )
         for name, heartbeat in heartbeats.items()
         if heartbeat.isolated
     }
-    if reports := {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}:
+    if reports := {
+        name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent
+    }:
         for name, by in aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN).out.items():
             if name in heartbeats:
-                reasons[name] = f"{', '.join(by)} cannot reach {name}; it is not evicted, because its heartbeats arrive"
+                reasons[name] = (
+                    f"{', '.join(by)} cannot reach {name}; it is not evicted, because its "
+                    "heartbeats arrive"
+                )
     return [
-        Finding(AlertType.NODE_UNREACHABLE, name, reason, _HINT, UNREACHABLE_HOLD) for name, reason in reasons.items()
+        Finding(AlertType.NODE_UNREACHABLE, name, reason, _HINT, UNREACHABLE_HOLD)
+        for name, reason in reasons.items()
     ]
 
 
@@ -146,10 +177,13 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
         return
     ends = Counter(node for b in recent for node in (b.one, b.other))
     (worst, count), *rest = ends.most_common()
-    others = sorted({b.one if b.other == worst else b.other for b in recent if worst in (b.one, b.other)})
+    others = sorted(
+        {b.one if b.other == worst else b.other for b in recent if worst in (b.one, b.other)}
+    )
     hint = f"check the network between {worst} and {', '.join(others[:3])}"
     reason = (
-        f"connections from {worst} to {', '.join(others)} broke {count} times in ten minutes, although no worker failed"
+        f"connections from {worst} to {', '.join(others)} broke {count} times in ten minutes, "
+        "although no worker failed"
     )
     if count < MIN_LINK_FAILURES:
         return
@@ -165,7 +199,17 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
 
 RULES = (
     Rule((AlertType.HEARTBEATS_MISSED,), _missed_heartbeats, clears_at_end=True),
-    Rule((AlertType.REDUCTION_SERVER_LOST,), _lost_servers, clears_at_end=True, heartbeat_seconds=TIMEOUT),
-    Rule((AlertType.NODE_UNREACHABLE,), _check_unreachable_nodes, clears_at_end=True, heartbeat_seconds=0.0),
+    Rule(
+        (AlertType.REDUCTION_SERVER_LOST,),
+        _lost_servers,
+        clears_at_end=True,
+        heartbeat_seconds=TIMEOUT,
+    ),
+    Rule(
+        (AlertType.NODE_UNREACHABLE,),
+        _check_unreachable_nodes,
+        clears_at_end=True,
+        heartbeat_seconds=0.0,
+    ),
     Rule((AlertType.LINK_ERRORS,), _link_errors, clears_at_end=True),
 )

@@ -13,7 +13,8 @@ from reknit.services.monitor.state import View
 from .rule import Rule
 
 BUDGET_WARNING_FRACTION = 0.8
-RECOVERED_AFTER = 10.0  # Seconds for which restarted ranks must run before their failure alert is cleared.
+# Seconds for which restarted ranks must run before their failure alert is cleared.
+RECOVERED_AFTER = 10.0
 
 
 def check_script_errors(view: View, now: float) -> Iterable[Finding]:
@@ -23,29 +24,49 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
     """
     status = view.status
     if status.mode != "ring":
-        failure, world = status.failure, status.world
+        failure = status.failure
+        world = status.world
         if failure is None or world is None or status.state in ("completed", "stopped"):
             return
-        is_recovering = world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
+        is_recovering = (
+            world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
+        )
         if not status.restarted_in or (is_recovering and failure.worker in world.removed):
             subject = view.job if failure.unattributed else failure.worker
-            yield Finding(AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback)
+            yield Finding(
+                AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback
+            )
         return
     for name, event in view.incidents.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
         exit_ = view.incidents.exited.get(name)
-        hint = f"the full traceback is in {exit_.log}" if exit_ and exit_.log else "see `reknit events --area worker`"
-        yield Finding(AlertType.WORKER_FAILED, name, f"{name} failed{where}{slot}: {failure_line(event)}", hint)
+        hint = (
+            f"the full traceback is in {exit_.log}"
+            if exit_ and exit_.log
+            else "see `reknit events --area worker`"
+        )
+        yield Finding(
+            AlertType.WORKER_FAILED,
+            name,
+            f"{name} failed{where}{slot}: {failure_line(event)}",
+            hint,
+        )
 
 
 def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
     """Report workers that the OOM killer terminated and that have not been replaced yet."""
     for name, event in view.incidents.exited.items():
         if event.out_of_memory:
-            reason = f"{name} on {event.node} ran out of memory and was killed after step {event.last_step}"
+            reason = (
+                f"{name} on {event.node} ran out of memory and was killed after step "
+                f"{event.last_step}"
+            )
             yield Finding(
-                AlertType.OUT_OF_MEMORY, name, reason, "run fewer workers per node, or use a smaller micro-batch"
+                AlertType.OUT_OF_MEMORY,
+                name,
+                reason,
+                "run fewer workers per node, or use a smaller micro-batch",
             )
 
 
@@ -56,10 +77,18 @@ def check_restart_budget(view: View, _now: float) -> Iterable[Finding]:
         return
     if status.mode != "ring" and status.spec.stop_on_repeat:
         return  # Without --max-restarts, the total number of restarts is not limited.
-    limit, used = status.spec.max_restarts, status.world.restarts
+    limit = status.spec.max_restarts
+    used = status.world.restarts
     if used and used >= math.ceil(BUDGET_WARNING_FRACTION * limit):
-        reason = f"{used} of {limit} restarts have been used; the job fails if it exceeds this limit"
-        yield Finding(AlertType.RESTART_BUDGET_LOW, view.job, reason, "find out why workers fail with `reknit events`")
+        reason = (
+            f"{used} of {limit} restarts have been used; the job fails if it exceeds this limit"
+        )
+        yield Finding(
+            AlertType.RESTART_BUDGET_LOW,
+            view.job,
+            reason,
+            "find out why workers fail with `reknit events`",
+        )
 
 
 def job_failed(view: View, _now: float) -> Iterable[Finding]:
@@ -67,7 +96,12 @@ def job_failed(view: View, _now: float) -> Iterable[Finding]:
     end = view.status.finished
     if end is not None and end.outcome == "failed":
         root = f" (root cause: {end.root_worker})" if end.root_worker else ""
-        yield Finding(AlertType.JOB_FAILED, view.job, f"{end.reason}{root}", "fix the error and run the job again")
+        yield Finding(
+            AlertType.JOB_FAILED,
+            view.job,
+            f"{end.reason}{root}",
+            "fix the error and run the job again",
+        )
 
 
 RULES = (

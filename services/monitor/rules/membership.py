@@ -16,16 +16,20 @@ from .rule import Rule
 
 RECOVERY_SECONDS = 10.0
 RECOVERY_STEPS = 3.0
-"""Recovery counts as stalled after this many typical step times or `RECOVERY_SECONDS`, whichever is longer."""
+"""Recovery counts as stalled after this many typical step times or `RECOVERY_SECONDS`, whichever is
+longer.
+"""
 LEAVING_SECONDS = 5.0
-WAIT_SECONDS = 60.0  # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
+# Seconds for which a job may wait for nodes without an alert, if no worker was lost.
+WAIT_SECONDS = 60.0
 SYNC_SECONDS = 120.0  # Seconds that a joining worker may take to receive the state and catch up.
 
 
 def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     """Report workers that were removed from the job unexpectedly and have not been replaced yet.
 
-    If the worker's node is also gone, no agent will replace the worker, so the alert is cleared when training resumes.
+    If the worker's node is also gone, no agent will replace the worker, so the alert is cleared
+    when training resumes.
     """
     world = view.status.world
     resumed = world is not None and world.status == "running" and not _is_recovering(view)
@@ -34,11 +38,22 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
         node = view.status.nodes.get(known.node) if known is not None else None
         if worker in view.status.partitioned:
             where = f"{worker} on {known.node}" if known is not None else worker
-            hint = "check the network between its host and the other hosts; the worker rejoins automatically"
-            yield Finding(AlertType.WORKER_PARTITIONED, worker, f"{where} is running but partitioned: {reason}", hint)
+            hint = (
+                "check the network between its host and the other hosts; the worker rejoins "
+                "automatically"
+            )
+            yield Finding(
+                AlertType.WORKER_PARTITIONED,
+                worker,
+                f"{where} is running but partitioned: {reason}",
+                hint,
+            )
         elif not resumed or node is None or node.up:
             yield Finding(
-                AlertType.WORKER_LOST, worker, reason, "see how the worker exited with `reknit events --area worker`"
+                AlertType.WORKER_LOST,
+                worker,
+                reason,
+                "see how the worker exited with `reknit events --area worker`",
             )
 
 
@@ -47,9 +62,12 @@ def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
     for name, worker in view.status.workers.items():
         if worker.state == "syncing":
             where = describe_sync_progress(worker, view.status.committed)
-            reason = f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {where}"
+            reason = (
+                f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {where}"
+            )
             hint = (
-                "check the worker's log; it must receive the state and apply updates faster than training produces them"
+                "check the worker's log; it must receive the state and apply updates faster than "
+                "training produces them"
             )
             yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
 
@@ -59,32 +77,61 @@ def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
     if _is_recovering(view):
         world = view.status.world
         assert world is not None
-        usual = max((p.step_seconds for w in view.status.members if (p := w.heartbeat) is not None), default=0.0)
+        usual = max(
+            (p.step_seconds for w in view.status.members if (p := w.heartbeat) is not None),
+            default=0.0,
+        )
         hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * usual)
-        reason = f"no step was committed in generation {world.generation} for {hold:.0f} s ({world.reason})"
+        reason = (
+            f"no step was committed in generation {world.generation} for {hold:.0f} s "
+            f"({world.reason})"
+        )
         yield Finding(
-            AlertType.RECOVERY_STALLED, view.job, reason, "check the phase of each worker with `reknit status`", hold
+            AlertType.RECOVERY_STALLED,
+            view.job,
+            reason,
+            "check the phase of each worker with `reknit status`",
+            hold,
         )
 
 
 def _check_paused(view: View, _now: float) -> Iterable[Finding]:
     """Report that the job is paused because it has too few workers.
 
-    The alert is raised quickly if workers were lost, and only after a minute if nodes were drained or have not joined
-    yet. It is not raised if all nodes have left.
+    The alert is raised quickly if workers were lost, and only after a minute if nodes were drained
+    or have not joined yet. It is not raised if all nodes have left.
     """
-    world, status = view.status.world, view.status
-    if world is not None and world.status == "paused" and status.finished is None and not status.interrupted:
+    world = view.status.world
+    status = view.status
+    if (
+        world is not None
+        and world.status == "paused"
+        and status.finished is None
+        and not status.interrupted
+    ):
         if world.mode == "restart" and not world.awaiting:
             return  # The ranks are being stopped for a restart.
-        reason = f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
+        reason = (
+            f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
+        )
         if status.lost:
-            # The delay avoids a false alarm if a node was lost earlier and the others are now leaving gracefully.
+            # The delay avoids a false alarm if a node was lost earlier and the others are now
+            # leaving gracefully.
             yield Finding(
-                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, view.job, reason, ADD_WORKERS_HINT, hold=LEAVING_SECONDS
+                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE,
+                view.job,
+                reason,
+                ADD_WORKERS_HINT,
+                hold=LEAVING_SECONDS,
             )
         else:
-            yield Finding(AlertType.INSUFFICIENT_WORKERS, view.job, reason, ADD_WORKERS_HINT, hold=WAIT_SECONDS)
+            yield Finding(
+                AlertType.INSUFFICIENT_WORKERS,
+                view.job,
+                reason,
+                ADD_WORKERS_HINT,
+                hold=WAIT_SECONDS,
+            )
 
 
 def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
@@ -95,16 +142,23 @@ def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
     for failed in sizes.in_effect(status.size_limits, now + view.ahead).failed:
         if failed.size != working_size:
             hint = "the job avoids this size for now; after fixing the cause, run `reknit restart`"
-            yield Finding(AlertType.RESIZE_FAILED, f"size-{failed.size}", sizes.describe_failed(failed), hint)
+            yield Finding(
+                AlertType.RESIZE_FAILED, f"size-{failed.size}", sizes.describe_failed(failed), hint
+            )
 
 
 def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     """Report nodes whose new workers are temporarily not admitted, because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
-        active = [quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead]
+        active = [
+            quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead
+        ]
         if node.up and active:
             longest = max(active, key=lambda quarantine: quarantine.until)
-            hint = "check the machine and its worker logs; `reknit status --nodes` shows when the quarantine ends"
+            hint = (
+                "check the machine and its worker logs; `reknit status --nodes` shows when the "
+                "quarantine ends"
+            )
             yield Finding(AlertType.NODE_QUARANTINED, name, f"{name}: {longest.reason}", hint)
 
 
@@ -113,7 +167,9 @@ def _check_unhealthy(view: View, _now: float) -> Iterable[Finding]:
     for name, node in view.status.nodes.items():
         if node.up and (check := node.unhealthy) is not None:
             text = f"{name} is quarantined, because its health check {check.error}"
-            hint = "repair or replace the machine; it is admitted again as soon as it passes the check"
+            hint = (
+                "repair or replace the machine; it is admitted again as soon as it passes the check"
+            )
             yield Finding(AlertType.NODE_UNHEALTHY, name, text, hint, details=check.output)
 
 
@@ -121,7 +177,12 @@ def _is_recovering(view: View) -> bool:
     """Return whether a running job has not committed a step since its latest membership change."""
     status = view.status
     world = status.world
-    if world is None or world.status != "running" or status.finished is not None or status.moved is None:
+    if (
+        world is None
+        or world.status != "running"
+        or status.finished is not None
+        or status.moved is None
+    ):
         return False
     return len(status.worlds) > 1 and status.committed_in < world.generation
 
@@ -146,7 +207,9 @@ def _check_flapping(view: View, now: float) -> Iterable[Finding]:
         ):
             continue
         reason = f"{name} is flapping: it has joined {quarantine.count} times"
-        action = remediation.drain(view, name, f"check the machine of {name}, or remove it from the job")
+        action = remediation.drain(
+            view, name, f"check the machine of {name}, or remove it from the job"
+        )
         yield Finding(AlertType.NODE_FLAPPING, name, reason, **action, release=FLAPPING_RELEASE)
 
 
@@ -154,7 +217,10 @@ RULES = (
     Rule((AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED), _check_lost_workers),
     Rule((AlertType.SYNC_STALLED,), _sync_stalled, clears_at_end=True),
     Rule((AlertType.RECOVERY_STALLED,), _recovery_stalled),
-    Rule((AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE), _check_paused),
+    Rule(
+        (AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE),
+        _check_paused,
+    ),
     Rule((AlertType.RESIZE_FAILED,), _check_failed_sizes, clears_at_end=True),
     Rule((AlertType.NODE_QUARANTINED,), _check_quarantined, clears_at_end=True),
     Rule((AlertType.NODE_UNHEALTHY,), _check_unhealthy, clears_at_end=True),

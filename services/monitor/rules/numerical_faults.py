@@ -1,4 +1,7 @@
-"""Alert rules for the faults that `reknit.State` finds in restart mode. See docs/design/rollback.md."""
+"""Alert rules for the faults that `reknit.State` finds in restart mode.
+
+See docs/design/rollback.md.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,14 @@ def _transient_fault(view: View, _now: float) -> Iterable[Finding]:
     """Report a fault that a rollback has corrected, until the ranks restart again."""
     world = view.status.world
     for report in view.status.numerical_faults.latest.values():
-        if report.outcome == "transient" and world is not None and world.generation == report.generation:
-            yield Finding(AlertType.TRANSIENT_FAULT, report.fault.node or view.job, describe_report(report))
+        if (
+            report.outcome == "transient"
+            and world is not None
+            and world.generation == report.generation
+        ):
+            yield Finding(
+                AlertType.TRANSIENT_FAULT, report.fault.node or view.job, describe_report(report)
+            )
 
 
 def _non_finite_state(view: View, _now: float) -> Iterable[Finding]:
@@ -42,7 +51,10 @@ def _replicas_differ(view: View, _now: float) -> Iterable[Finding]:
         hint = "this is harmless if the script intends it, as in local SGD"
         yield Finding(AlertType.REPLICAS_DIFFER, view.job, reason, hint)
     else:
-        hint = f"a majority of the replicas agrees; unless the script treats that rank differently, test {node}"
+        hint = (
+            "a majority of the replicas agrees; unless the script treats that rank differently, "
+            f"test {node}"
+        )
         yield Finding(AlertType.REPLICA_OUTLIER, node, reason, hint)
 
 

@@ -21,20 +21,29 @@ from .rule import Rule
 REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
 _EVICTION_REASONS = {
     "data": "has different data or labels than the other workers",
-    "gradient": "computed different gradients than the other workers from the same data and weights",
+    "gradient": (
+        "computed different gradients than the other workers from the same data and weights"
+    ),
 }
 _HINTS = {
-    "data": "compare the node's data files with another node's; no result of this worker was used in that step",
-    "gradient": "check whether the script depends on untracked state, a file or an environment variable; if it does "
-    "not, test the node's CPU and memory. No result of this worker was used in that step",
+    "data": (
+        "compare the node's data files with another node's; no result of this worker was used in "
+        "that step"
+    ),
+    "gradient": (
+        "check whether the script depends on untracked state, a file or an environment variable; "
+        "if it does not, test the node's CPU and memory. No result of this worker was used in "
+        "that step"
+    ),
 }
 _DETERMINISM_HINT = (
-    "The code after the micro-batch loop must behave identically on all workers, so it must not depend on the "
-    "time, local files, ring.id, the worker's local loss or untracked state"
+    "The code after the micro-batch loop must behave identically on all workers, so it must not "
+    "depend on the time, local files, ring.id, the worker's local loss or untracked state"
 )
 _MIXED_WORKERS_HINT = (
-    "the weights must still be identical on all workers; if they diverge repeatedly, the optimizer step rounds "
-    "differently on some of them, and the job needs workers with the same hardware and settings"
+    "the weights must still be identical on all workers; if they diverge repeatedly, the "
+    "optimizer step rounds differently on some of them, and the job needs workers with the same "
+    "hardware and settings"
 )
 _DETECTED_BY = {
     "own": "the worker detected the corruption itself",
@@ -53,15 +62,27 @@ def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
     for event in view.incidents.diverged.values():
         if event.what in _EVICTION_REASONS:
             reason = (
-                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.what]} (step {event.step}); it was evicted"
+                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.what]} (step "
+                f"{event.step}); it was evicted"
             )
-            yield Finding(AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.what])
+            yield Finding(
+                AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.what]
+            )
             continue
-        hint = f"a single occurrence can be transient; if it recurs on {event.node}, test that node's memory"
+        hint = (
+            f"a single occurrence can be transient; if it recurs on {event.node}, test that "
+            "node's memory"
+        )
         if event.by == "script":
-            hint = "check the worker's log; the worker will be evicted if it diverges again. " + _DETERMINISM_HINT
+            hint = (
+                "check the worker's log; the worker will be evicted if it diverges again. "
+                + _DETERMINISM_HINT
+            )
         yield Finding(
-            AlertType.WORKER_DIVERGED, event.worker, f"{_describe_divergence(event)}; the worker is resyncing", hint
+            AlertType.WORKER_DIVERGED,
+            event.worker,
+            f"{_describe_divergence(event)}; the worker is resyncing",
+            hint,
         )
 
 
@@ -71,7 +92,10 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
         if len(events) >= REPEAT_THRESHOLD:
             steps = ", ".join(str(e.step) for e in events)
             reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps})"
-            hint = f"run `reknit drain {node}`, and then test the node's memory (memtest86+, edac-util, rasdaemon)"
+            hint = (
+                f"run `reknit drain {node}`, and then test the node's memory (memtest86+, "
+                "edac-util, rasdaemon)"
+            )
             if any(view.status.inexact):  # A worker was admitted despite a difference.
                 hint = f"{_MIXED_WORKERS_HINT}. Otherwise {hint}"
             else:
@@ -82,20 +106,28 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
     """Report that the run is not bitwise reproducible, because workers differ or gradients are nondeterministic."""
     for worker, difference in view.status.inexact.items():
-        reason = f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
+        reason = (
+            f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
+        )
         hint = _MIXED_WORKERS_HINT if worker else ""
         yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
 
 
 def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
-    """Report that a resume changed the results. Later resumes cannot undo that, so the alert lasts for the run."""
+    """Report that a resume changed the results.
+
+    Later resumes cannot undo that, so the alert lasts for the run.
+    """
     if (check := view.status.resume_mismatch) is not None:
         hint = "pass the missing state to reknit.State, and check the script with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
 
 
 def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
-    """Report each spike until the loss has recovered. Each has its own subject, so that it cannot hide a later one."""
+    """Report each spike until the loss has recovered.
+
+    Each has its own subject, so that it cannot hide a later one.
+    """
     for spike in view.status.loss_spikes:
         if not spike.has_recovered:
             command = f"reknit restart --job {view.job} --rollback-to {spike.good_step}"
@@ -108,8 +140,14 @@ def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
     event = view.incidents.differed
     if event is not None:
         what = f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
-        reason = f"{event.worker} computed different results for {what}: {event.detail} (expected: {event.first})"
-        hint = "the evaluation function must depend only on the weights and samples, not on other state, time or files"
+        reason = (
+            f"{event.worker} computed different results for {what}: {event.detail} (expected: "
+            f"{event.first})"
+        )
+        hint = (
+            "the evaluation function must depend only on the weights and samples, not on other "
+            "state, time or files"
+        )
         yield Finding(AlertType.EVALUATION_MISMATCH, event.worker, reason, hint)
 
 
@@ -119,12 +157,14 @@ def _describe_divergence(event: WorkerDiverged) -> str:
 
 
 # ---------------------------------------------------------------------------------------------------- Non-finite values
-# Occasional non-finite gradients are normal in mixed precision training, where the `GradScaler` skips those steps.
+# Occasional non-finite gradients are normal in mixed precision training, where the `GradScaler`
+# skips those steps.
 
 
 MAX_SLOTS = 3
 MAX_SAMPLES = 8
-LOGGED_LOSS_HOLD = 3.0  # Seconds. A script may log a non-finite loss for a single step, which it then skips.
+# Seconds. A script may log a non-finite loss for a single step, which it then skips.
+LOGGED_LOSS_HOLD = 3.0
 GRADIENT_RELEASE = 10.0  # Seconds without a non-finite gradient after which the alert is cleared.
 
 
@@ -137,8 +177,14 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
         value = "" if status.loss is None or status.loss == status.loss else " (nan)"
         events = view.incidents.not_finite
         first = events[0] if events is not None and events[0].step <= status.not_finite else None
-        reason = f"the loss has been non-finite{value} since step {status.not_finite}{_origin(first)}"
-        where = f"; the latest checkpoint is at step {status.saving.step}" if status.saving.step >= 0 else ""
+        reason = (
+            f"the loss has been non-finite{value} since step {status.not_finite}{_origin(first)}"
+        )
+        where = (
+            f"; the latest checkpoint is at step {status.saving.step}"
+            if status.saving.step >= 0
+            else ""
+        )
         where = where if status.saving.finite else f"; {status.saving.non_finite_warning}"
         hint = f"stop the job, and check the samples and the learning rate of that step{where}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
@@ -164,8 +210,13 @@ def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
     if events is not None and view.status.not_finite < 0:
         latest = events[1]
         reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
-        hint = "this is normal occasionally with a GradScaler; without one, the weights are now corrupted"
-        yield Finding(AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=GRADIENT_RELEASE)
+        hint = (
+            "this is normal occasionally with a GradScaler; without one, the weights are now "
+            "corrupted"
+        )
+        yield Finding(
+            AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=GRADIENT_RELEASE
+        )
 
 
 def _origin(event: StepNotFinite | None) -> str:
@@ -178,7 +229,9 @@ def _origin(event: StepNotFinite | None) -> str:
 
 
 def _slot(slot: SlotNotFinite) -> str:
-    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES])) + (", …" if len(slot.samples) > MAX_SAMPLES else "")
+    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES])) + (
+        ", …" if len(slot.samples) > MAX_SAMPLES else ""
+    )
     return f"slot {slot.slot} ({slot.worker}, samples {ids})"
 
 

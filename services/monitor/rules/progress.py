@@ -1,7 +1,7 @@
 """Alert rules for stopped processes, workers that block the others, and jobs that commit no steps.
 
-The limit is the job's `--stuck-after` setting. The first step may take five times as long, to allow for compilation and
-cold caches.
+The limit is the job's `--stuck-after` setting. The first step may take five times as long, to allow
+for compilation and cold caches.
 """
 
 from __future__ import annotations
@@ -18,10 +18,14 @@ from .rule import Rule
 
 STUCK_AFTER = 120.0
 EARLY_WARNING = (
-    1.0  # Raise the alert this many seconds before the limit, at which the membership service evicts the worker.
+    # Raise the alert this many seconds before the limit, at which the membership service evicts the
+    # worker.
+    1.0
 )
 USER_CODE_FACTOR = 5.0
-"""Multiplies the limit for the first step, for user code between two steps, and for an evaluation batch."""
+"""Multiplies the limit for the first step, for user code between two steps, and for an evaluation
+batch.
+"""
 
 
 def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
@@ -39,7 +43,11 @@ def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
 
 def no_progress(view: View, now: float) -> Iterable[Finding] | None:
     """Report workers that block the all-reduce for too long, or a job that completes no training steps."""
-    if view.status.finished is not None or view.status.world is None or view.status.world.status != "running":
+    if (
+        view.status.finished is not None
+        or view.status.world is None
+        or view.status.world.status != "running"
+    ):
         return ()
     if view.status.mode != "ring":
         return ()  # Restart mode has no steps to watch. See `hung_rank`.
@@ -48,7 +56,8 @@ def no_progress(view: View, now: float) -> Iterable[Finding] | None:
     limit = _limit(view)
     heartbeats = view.recent_heartbeats(now)
     threshold = limit - min(EARLY_WARNING, limit / 8)
-    # A long evaluation batch is normal. It counts only once another worker has waited for the whole limit.
+    # A long evaluation batch is normal. It counts only once another worker has waited for the whole
+    # limit.
     blocks_others = any(p.phase == "reduce" and p.in_phase > threshold for p in heartbeats)
     phases = ("compute", "user", "evaluate") if blocks_others else ("compute", "user")
     slow = [p for p in heartbeats if p.phase in phases and p.in_phase > threshold]
@@ -57,8 +66,8 @@ def no_progress(view: View, now: float) -> Iterable[Finding] | None:
         Finding(
             AlertType.NO_PROGRESS,
             p.worker,
-            f"{p.worker} has been in phase {p.phase} of step {p.step} for {p.in_phase:.0f} s, blocking "
-            f"{', '.join(w for w in waiting if w != p.worker)}",
+            f"{p.worker} has been in phase {p.phase} of step {p.step} for {p.in_phase:.0f} s, "
+            f"blocking {', '.join(w for w in waiting if w != p.worker)}",
             _suggestion(p.phase),
         )
         for p in slow
@@ -89,10 +98,17 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     status = view.status
     if status.spec is None or status.world is None or status.world.mode != "restart":
         return ()
-    stalls = {(heartbeat.worker, heartbeat.incarnation): heartbeat.stall for heartbeat in view.recent_heartbeats(now)}
+    stalls = {
+        (heartbeat.worker, heartbeat.incarnation): heartbeat.stall
+        for heartbeat in view.recent_heartbeats(now)
+    }
     members = status.world.members
     nodes = [member.node for member in members]
-    hang = find_hang([stalls.get((m.worker, m.incarnation)) for m in members], nodes, status.spec.hang_alert_after)
+    hang = find_hang(
+        [stalls.get((m.worker, m.incarnation)) for m in members],
+        nodes,
+        status.spec.hang_alert_after,
+    )
     if hang is None:
         return ()
     if limit := status.spec.stuck_after:
@@ -106,7 +122,10 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
 
 def _suggestion(phase: str) -> str:
     if phase == "user":
-        return "if only this worker runs the evaluation, distribute it with ring.evaluate, or increase --stuck-after"
+        return (
+            "if only this worker runs the evaluation, distribute it with ring.evaluate, or "
+            "increase --stuck-after"
+        )
     return "inspect the worker with `py-spy dump`, or drain it so that it is replaced"
 
 
@@ -120,8 +139,14 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
     if now - since <= limit or not status.members:
         return []
     if between_steps and not first:
-        reason = f"all workers have been in user code for more than {limit:.0f} s after step {status.committed - 1}"
-        hint = "this may be a long evaluation or save; otherwise, inspect the workers with `py-spy dump`"
+        reason = (
+            f"all workers have been in user code for more than {limit:.0f} s after step "
+            f"{status.committed - 1}"
+        )
+        hint = (
+            "this may be a long evaluation or save; otherwise, inspect the workers with `py-spy "
+            "dump`"
+        )
         return [Finding(AlertType.SLOW_USER_CODE, view.job, reason, hint)]
     what = (
         "the first step has not been committed"
@@ -129,7 +154,14 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
         else f"no step after step {status.committed - 1} has been committed"
     )
     reason = f"{what} for more than {limit:.0f} s"
-    return [Finding(AlertType.NO_PROGRESS, view.job, reason, "check the phase of each worker with `reknit status`")]
+    return [
+        Finding(
+            AlertType.NO_PROGRESS,
+            view.job,
+            reason,
+            "check the phase of each worker with `reknit status`",
+        )
+    ]
 
 
 def _limit(view: View) -> float:

@@ -1,6 +1,7 @@
 """Chooses the corrective action for a predicted failure, according to the job's settings.
 
-The monitor only includes the action in the alert. The membership service performs the action if it is safe.
+The monitor only includes the action in the alert. The membership service performs the action if it
+is safe.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ class Remediation(TypedDict):
 
 def replace(view: View, worker: str) -> Remediation:
     """Return the alert fields that propose replacing a worker."""
-    action = "the worker will be replaced" if view.status.mode == "ring" else "the ranks will be restarted"
+    action = (
+        "the worker will be replaced"
+        if view.status.mode == "ring"
+        else "the ranks will be restarted"
+    )
     suggestion = _suggestion(view, f"reknit drain {worker} --replace", f"{action} automatically")
     return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
@@ -32,10 +37,17 @@ def drain(view: View, node: str, fallback: str = "") -> Remediation:
     """Return the alert fields that propose draining a node, or the suggestion `fallback` if the job needs the node."""
     automatic = f"{node} will be drained automatically"
     if view.status.spec is not None and can_remove_node(view, node):
-        return Remediation(suggestion=_suggestion(view, f"reknit drain {node}", automatic), remedy="drain", target=node)
-    if view.status.mode == "restart" and _is_automatic(view):  # A spare may join while the alert is active.
+        return Remediation(
+            suggestion=_suggestion(view, f"reknit drain {node}", automatic),
+            remedy="drain",
+            target=node,
+        )
+    # A spare may join while the alert is active.
+    if view.status.mode == "restart" and _is_automatic(view):
         postponed = f"{fallback}; {automatic} once the job has a usable size without it"
-        return Remediation(suggestion=_suggestion(view, fallback, postponed), remedy="drain", target=node)
+        return Remediation(
+            suggestion=_suggestion(view, fallback, postponed), remedy="drain", target=node
+        )
     return Remediation(suggestion=fallback, remedy="", target="")
 
 
@@ -43,7 +55,10 @@ def _suggestion(view: View, manual: str, automatic: str) -> str:
     if not _is_automatic(view):
         return manual
     if view.lacks_state:
-        return f"{manual} (reknit does not act by itself, because a restart without reknit.State would lose steps)"
+        return (
+            f"{manual} (reknit does not act by itself, because a restart without reknit.State "
+            "would lose steps)"
+        )
     return automatic
 
 
@@ -57,8 +72,14 @@ def can_remove_node(view: View, node: str) -> bool:
     spec = view.status.spec
     if spec is not None and spec.mode == "restart":
         workers = view.status.workers.values()
-        ranks = list(Counter(w.node for w in workers if w.node != node and w.state in ("active", "spare")).values())
-        possible = (sum(ranks[:nodes]) for nodes in spec.permitted_node_counts if nodes <= len(ranks))
+        ranks = list(
+            Counter(
+                w.node for w in workers if w.node != node and w.state in ("active", "spare")
+            ).values()
+        )
+        possible = (
+            sum(ranks[:nodes]) for nodes in spec.permitted_node_counts if nodes <= len(ranks)
+        )
         return any(sizes.is_usable(view.status.size_limits, size) for size in possible)
     others = {w.node for w in view.status.members if w.state != "leaving"} - {node}
     return len(others) >= max(1, view.status.spec.min_nodes if view.status.spec else 1)

@@ -16,12 +16,14 @@ from .rule import Rule
 # --------------------------------------------------------------------------------------------------------------- Memory
 
 
-MEMORY_HORIZON = 600.0  # Raise the alert if memory is predicted to run out within this many seconds.
+# Raise the alert if memory is predicted to run out within this many seconds.
+MEMORY_HORIZON = 600.0
 MIN_MEMORY_GROWTH = 64 << 20
 HOLD = 10.0
 RELEASE = 30.0
 MIB = 1 << 20
-PRESSURE_THRESHOLD = 0.25  # Fraction of the time for which all tasks on the node were stalled on memory (Linux PSI).
+# Fraction of the time for which all tasks on the node were stalled on memory (Linux PSI).
+PRESSURE_THRESHOLD = 0.25
 PRESSURE_HOLD = 15.0
 
 
@@ -31,49 +33,84 @@ def _memory_growth(view: View, _now: float) -> Iterable[Finding]:
     for worker in view.status.members:
         if trend := view.signals.memory.get(worker.worker):
             trends.setdefault(worker.node, {})[worker.worker] = trend
-    return [f for node, found in trends.items() if node in view.status.nodes for f in _on_node(view, node, found)]
+    return [
+        f
+        for node, found in trends.items()
+        if node in view.status.nodes
+        for f in _on_node(view, node, found)
+    ]
 
 
 def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Finding]:
     heartbeat = view.status.nodes[node].heartbeat
     if heartbeat is None or heartbeat.memory_free <= 0:
         return
-    slopes = {w: slope for w, t in trends.items() if t.growth >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0}
+    slopes = {
+        w: slope
+        for w, t in trends.items()
+        if t.growth >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0
+    }
     if not slopes:
         return
     fastest = max(slopes, key=lambda w: (slopes[w], w))
     left = heartbeat.memory_free / sum(slopes.values())
     if is_exhaustion_imminent(left, trends[fastest].span, MEMORY_HORIZON):
-        rate, free = slopes[fastest] * 60 / MIB, heartbeat.memory_free // MIB
+        rate = slopes[fastest] * 60 / MIB
+        free = heartbeat.memory_free // MIB
         remaining = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} seconds"
         reason = (
-            f"the memory use of {fastest} on {node} is growing by {rate:.0f} MiB per minute; the node's {free} "
-            f"MiB of free memory will run out in about {remaining}"
+            f"the memory use of {fastest} on {node} is growing by {rate:.0f} MiB per minute; the "
+            f"node's {free} MiB of free memory will run out in about {remaining}"
         )
         action = remediation.replace(view, fastest)
-        yield Finding(AlertType.MEMORY_GROWTH, fastest, reason, **action, hold=min(HOLD, left / 10), release=RELEASE)
+        yield Finding(
+            AlertType.MEMORY_GROWTH,
+            fastest,
+            reason,
+            **action,
+            hold=min(HOLD, left / 10),
+            release=RELEASE,
+        )
 
 
 def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
     """Report nodes that are frequently stalled on memory, which often precedes an out-of-memory kill."""
     for name, node in view.status.nodes.items():
-        share = node.heartbeat.pressure.get("memory", 0.0) if node.up and node.heartbeat is not None else 0.0
+        share = (
+            node.heartbeat.pressure.get("memory", 0.0)
+            if node.up and node.heartbeat is not None
+            else 0.0
+        )
         if share >= PRESSURE_THRESHOLD:
             reason = f"{name} is stalled on memory {share:.0%} of the time"
-            action = remediation.drain(view, name, f"check what else runs on {name}, or run fewer workers on it")
-            yield Finding(AlertType.MEMORY_PRESSURE, name, reason, **action, hold=PRESSURE_HOLD, release=RELEASE)
+            action = remediation.drain(
+                view, name, f"check what else runs on {name}, or run fewer workers on it"
+            )
+            yield Finding(
+                AlertType.MEMORY_PRESSURE,
+                name,
+                reason,
+                **action,
+                hold=PRESSURE_HOLD,
+                release=RELEASE,
+            )
 
 
 # ----------------------------------------------------------------------------------------------------------- Disk space
 
 
-DISK_HORIZON = 900.0  # Raise the alert if the disk is predicted to be full within this many seconds.
+# Raise the alert if the disk is predicted to be full within this many seconds.
+DISK_HORIZON = 900.0
 MIN_DISK_GROWTH = 16 << 20
-MIN_FREE_BYTES = 64 << 20  # A disk with fewer free bytes is always reported, regardless of its trend.
+# A disk with fewer free bytes is always reported, regardless of its trend.
+MIN_FREE_BYTES = 64 << 20
 
 
 def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
-    """Report nodes whose disk is nearly full. If all nodes are affected, they may share a disk, so none is drained."""
+    """Report nodes whose disk is nearly full.
+
+    If all nodes are affected, they may share a disk, so none is drained.
+    """
     found = {name: why for name in view.status.nodes if (why := _full_soon(view, name))}
     others = {w.node for w in view.status.members} - found.keys()
     for node, reason in found.items():
@@ -85,8 +122,14 @@ def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _full_soon(view: View, node: str) -> str:
-    heartbeat, trend = view.status.nodes[node].heartbeat, view.signals.disks.get(node)
-    if heartbeat is None or trend is None or heartbeat.disk_free <= 0 or not view.status.nodes[node].up:
+    heartbeat = view.status.nodes[node].heartbeat
+    trend = view.signals.disks.get(node)
+    if (
+        heartbeat is None
+        or trend is None
+        or heartbeat.disk_free <= 0
+        or not view.status.nodes[node].up
+    ):
         return ""
     free = heartbeat.disk_free
     if free < MIN_FREE_BYTES:
@@ -95,17 +138,22 @@ def _full_soon(view: View, node: str) -> str:
     if slope <= 0 or not is_exhaustion_imminent(free / slope, trend.span, DISK_HORIZON):
         return ""
     return (
-        f"the log disk of {node} is filling at {slope * 60 / MIB:.0f} MiB per minute; the remaining {free // MIB} "
-        f"MiB will run out in about {free / slope / 60:.0f} minutes"
+        f"the log disk of {node} is filling at {slope * 60 / MIB:.0f} MiB per minute; the "
+        f"remaining {free // MIB} MiB will run out in about {free / slope / 60:.0f} minutes"
     )
 
 
 def _state_directory_failing(view: View, _now: float) -> Iterable[Finding]:
-    """Report the nodes that cannot write to their state directory. They usually share it, so they share an alert."""
+    """Report the nodes that cannot write to their state directory.
+
+    They usually share it, so they share an alert.
+    """
     problems = {
         name: node.heartbeat.state_directory_problem
         for name, node in view.status.nodes.items()
-        if node.up and node.heartbeat is not None and node.heartbeat.state_directory_problem is not None
+        if node.up
+        and node.heartbeat is not None
+        and node.heartbeat.state_directory_problem is not None
     }
     if problems:
         nodes = sorted(problems)
@@ -115,8 +163,28 @@ def _state_directory_failing(view: View, _now: float) -> Iterable[Finding]:
 
 
 RULES = (
-    Rule((AlertType.STATE_DIRECTORY_FAILING,), _state_directory_failing, clears_at_end=True, heartbeat_seconds=2.0),
-    Rule((AlertType.MEMORY_GROWTH,), _memory_growth, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
-    Rule((AlertType.MEMORY_PRESSURE,), _memory_pressure, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
-    Rule((AlertType.DISK_SPACE_LOW,), _disk_space_low, clears_at_end=True, heartbeat_seconds=MIN_TREND_SECONDS),
+    Rule(
+        (AlertType.STATE_DIRECTORY_FAILING,),
+        _state_directory_failing,
+        clears_at_end=True,
+        heartbeat_seconds=2.0,
+    ),
+    Rule(
+        (AlertType.MEMORY_GROWTH,),
+        _memory_growth,
+        clears_at_end=True,
+        heartbeat_seconds=MIN_TREND_SECONDS,
+    ),
+    Rule(
+        (AlertType.MEMORY_PRESSURE,),
+        _memory_pressure,
+        clears_at_end=True,
+        heartbeat_seconds=MIN_TREND_SECONDS,
+    ),
+    Rule(
+        (AlertType.DISK_SPACE_LOW,),
+        _disk_space_low,
+        clears_at_end=True,
+        heartbeat_seconds=MIN_TREND_SECONDS,
+    ),
 )

@@ -16,10 +16,11 @@ class Rule:
 
     Attributes:
         alerts: The alerts that this rule, and no other, raises and clears.
-        check: Takes the job's state and the monotonic time. Returns the problems found, or None if it lacks data.
+        check: Takes the job's state and the monotonic time. Returns the problems found, or None if
+            it lacks data.
         clears_at_end: Whether the alerts are cleared when the run finishes.
-        heartbeat_seconds: For how long the monitor must have received heartbeats before it can evaluate the rule.
-            None if the rule does not depend on heartbeats.
+        heartbeat_seconds: For how long the monitor must have received heartbeats before it can
+            evaluate the rule. None if the rule does not depend on heartbeats.
     """
 
     alerts: tuple[AlertType, ...]
@@ -32,6 +33,8 @@ class Rule:
         if self.clears_at_end and view.status.finished is not None:
             return ()
         needed = self.heartbeat_seconds
-        if needed is not None and (view.heartbeats_stopped(now) or view.seconds_subscribed(now) < needed):
+        if needed is not None and (
+            view.heartbeats_stopped(now) or view.seconds_subscribed(now) < needed
+        ):
             return None
         return self.check(view, now)

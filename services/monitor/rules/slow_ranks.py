@@ -1,7 +1,8 @@
 """The alert rule for stragglers in restart mode.
 
-Collectives give all ranks the same step time, so a straggler is the rank that spends much less time in collectives than
-the others. The rule compares fractions of time that each rank has measured itself, and never compares timestamps.
+Collectives give all ranks the same step time, so a straggler is the rank that spends much less time
+in collectives than the others. The rule compares fractions of time that each rank has measured
+itself, and never compares timestamps.
 """
 
 from __future__ import annotations
@@ -39,39 +40,63 @@ class Delay:
 
 
 def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
-    """Return the delay that each rank causes, given the reports of the ranks. Both mappings are keyed by rank.
+    """Return the delay that each rank causes, given the reports of the ranks.
 
-    Ranks that ran no collective in some window are left out, because they hang or do not take part in training.
+    Both mappings are keyed by rank.
+
+    Ranks that ran no collective in some window are left out, because they hang or do not take part
+    in training.
     """
-    windows = {rank: report.windows for rank, report in waits.items() if all(w.active for w in report.windows)}
+    windows = {
+        rank: report.windows
+        for rank, report in waits.items()
+        if all(w.active for w in report.windows)
+    }
     if len(windows) < 2:
         return {}
     columns = list(zip(*windows.values(), strict=False))
     ordered = [sorted(window.waiting for window in column) for column in columns]
     delays = {}
     for rank, own in windows.items():
-        others = [median_without(values, window.waiting) for values, window in zip(ordered, own, strict=False)]
+        others = [
+            median_without(values, window.waiting)
+            for values, window in zip(ordered, own, strict=False)
+        ]
         lost = [waiting - window.waiting for waiting, window in zip(others, own, strict=False)]
         if rank == 0:  # Scripts evaluate and save on rank 0, so its additional pauses are intended.
             for index, column in enumerate(columns):
                 paused = own[index].paused
-                lost[index] -= max(paused - median_without(sorted(window.paused for window in column), paused), 0.0)
+                lost[index] -= max(
+                    paused - median_without(sorted(window.paused for window in column), paused), 0.0
+                )
         delays[rank] = Delay(statistics.fmean(lost), min(lost), statistics.fmean(others))
     return delays
 
 
 def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
-    """Report each node with a straggler. A slow node usually slows all of its ranks, which share one alert."""
+    """Report each node with a straggler.
+
+    A slow node usually slows all of its ranks, which share one alert.
+    """
     world = view.status.world
     if world is None or world.mode != "restart":
         return
-    reports = {(heartbeat.worker, heartbeat.incarnation): heartbeat.waits for heartbeat in view.recent_heartbeats(now)}
-    waits = {rank: report for rank, m in enumerate(world.members) if (report := reports.get((m.worker, m.incarnation)))}
+    reports = {
+        (heartbeat.worker, heartbeat.incarnation): heartbeat.waits
+        for heartbeat in view.recent_heartbeats(now)
+    }
+    waits = {
+        rank: report
+        for rank, m in enumerate(world.members)
+        if (report := reports.get((m.worker, m.incarnation)))
+    }
     delays = find_delays(waits)
     stragglers: dict[str, list[int]] = {}
     for rank, delay in delays.items():
         node = world.members[rank].node
-        if delay.exceeds(CLEAR_AT if (AlertType.SLOW_RANK.value.name, node) in view.raised else RAISE_AT):
+        if delay.exceeds(
+            CLEAR_AT if (AlertType.SLOW_RANK.value.name, node) in view.raised else RAISE_AT
+        ):
             stragglers.setdefault(node, []).append(rank)
     for node, ranks in stragglers.items():
         rank = max(ranks, key=lambda rank: (bool(waits[rank].stack), delays[rank].lost))
@@ -84,10 +109,13 @@ def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
         if others := [f"rank {other}" for other in ranks if other != rank]:
             reason += f"; also slow on this node: {format_names(others, 8)}"
         hint = (
-            f"the stack shows where rank {rank} was most often found outside collectives; check its data loading, "
-            f"its device and what else runs on {node}, or remove the node with `reknit drain {node}`"
+            f"the stack shows where rank {rank} was most often found outside collectives; check "
+            f"its data loading, its device and what else runs on {node}, or remove the node with "
+            f"`reknit drain {node}`"
         )
-        yield Finding(AlertType.SLOW_RANK, node, reason, hint, release=RELEASE, details=waits[rank].stack)
+        yield Finding(
+            AlertType.SLOW_RANK, node, reason, hint, release=RELEASE, details=waits[rank].stack
+        )
 
 
 RULES = (Rule((AlertType.SLOW_RANK,), _slow_ranks, clears_at_end=True, heartbeat_seconds=0.0),)

@@ -1,7 +1,7 @@
 """Alert rules for slow workers and unevenly distributed micro-batches.
 
-Workers are compared by their compute time per micro-batch, because the all-reduce makes their step times equal. A node
-with a label such as `speed=0.5` is compared with the speed that it declares.
+Workers are compared by their compute time per micro-batch, because the all-reduce makes their step
+times equal. A node with a label such as `speed=0.5` is compared with the speed that it declares.
 """
 
 from __future__ import annotations
@@ -25,30 +25,40 @@ CLEAR_AT = 1.5  # Like `RAISE_AT`, a multiple of the median compute time of the 
 HOLD = 10.0
 RELEASE = 5.0
 NOISE_SECONDS = 0.002  # Smaller differences in the compute time per slot are treated as noise.
-IDLE_FRACTION = 0.25  # Fraction of the compute time that workers must be idle for a load imbalance alert.
+# Fraction of the compute time that workers must be idle for a load imbalance alert.
+IDLE_FRACTION = 0.25
 MIN_IDLE_SECONDS = 0.02  # Minimum idle seconds per step for that alert.
-DRAIN_THRESHOLD = 0.8  # Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
-SLOT_FACTORS = range(2, 9)  # The factors by which an alert may suggest multiplying the number of slots.
+# Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
+DRAIN_THRESHOLD = 0.8
+# The factors by which an alert may suggest multiplying the number of slots.
+SLOT_FACTORS = range(2, 9)
 
 
 def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
-    """Return each worker's actual and expected seconds per micro-batch. Empty if there is only one worker.
+    """Return each worker's actual and expected seconds per micro-batch.
 
-    The expected time is the median of the other workers, adjusted for the declared speeds of the nodes.
+    Empty if there is only one worker.
+
+    The expected time is the median of the other workers, adjusted for the declared speeds of the
+    nodes.
     """
     seconds = _seconds_per_micro_batch(view, now)
     speeds = {w: _declared_speed(view, w) for w in seconds}
     ordered = sorted(actual * speeds[w] for w, actual in seconds.items())
     if len(ordered) < 2:
         return {}
-    return {w: (actual, median_without(ordered, actual * speeds[w]) / speeds[w]) for w, actual in seconds.items()}
+    return {
+        w: (actual, median_without(ordered, actual * speeds[w]) / speeds[w])
+        for w, actual in seconds.items()
+    }
 
 
 def slowness(view: View, now: float) -> dict[str, float]:
     """Return the ratio of actual to expected compute time for each worker, or 1 if the difference is only noise."""
     times = _compute_times(view, now)
     return {
-        w: actual / expected if actual - expected >= NOISE_SECONDS else 1.0 for w, (actual, expected) in times.items()
+        w: actual / expected if actual - expected >= NOISE_SECONDS else 1.0
+        for w, (actual, expected) in times.items()
     }
 
 
@@ -58,22 +68,28 @@ def _straggler(view: View, now: float) -> Iterable[Finding]:
         limit = CLEAR_AT if (AlertType.STRAGGLER.value.name, worker) in view.raised else RAISE_AT
         if actual <= limit * expected or actual - expected < NOISE_SECONDS:
             continue
-        node, speed = view.status.workers[worker].node, _declared_speed(view, worker)
+        node = view.status.workers[worker].node
+        speed = _declared_speed(view, worker)
         reason = (
-            f"{worker} on {node} takes {actual * 1e3:.0f} ms per micro-batch, "
-            f"and the other workers take {expected * speed * 1e3:.0f} ms "
-            f"({actual / expected:.1f} times as long{f' as expected for speed={speed:g}' if speed != 1 else ''})"
+            f"{worker} on {node} takes {actual * 1e3:.0f} ms per micro-batch, and the other "
+            f"workers take {expected * speed * 1e3:.0f} ms ({actual / expected:.1f} times as "
+            f"long{f' as expected for speed={speed:g}' if speed != 1 else ''})"
         )
         hint = (
-            f"check what else runs on {node}; the worker is assigned fewer micro-batches in the meantime. If the "
-            f"machine is simply slower, start it with --label speed={speed * expected / actual:.1g}"
+            f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "
+            "meantime. If the machine is simply slower, start it with --label "
+            f"speed={speed * expected / actual:.1g}"
         )
         yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
 
 
 def _seconds_per_micro_batch(view: View, now: float) -> dict[str, float]:
     """Return the compute time per micro-batch, in seconds, of each worker that is assigned micro-batches."""
-    return {p.worker: p.compute_seconds for p in view.recent_heartbeats(now) if p.slots > 0 and p.compute_seconds > 0}
+    return {
+        p.worker: p.compute_seconds
+        for p in view.recent_heartbeats(now)
+        if p.slots > 0 and p.compute_seconds > 0
+    }
 
 
 def _declared_speed(view: View, worker: str) -> float:
@@ -84,15 +100,27 @@ def _declared_speed(view: View, worker: str) -> float:
 
 def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
     """Report that workers are often idle, if smaller micro-batches or removing the slowest worker would help."""
-    seconds, slots, terms = _seconds_per_micro_batch(view, now), view.status.slots, view.status.terms
-    if len(seconds) < 2 or terms is None or sum(p.slots for p in view.recent_heartbeats(now)) != slots:
+    seconds = _seconds_per_micro_batch(view, now)
+    slots = view.status.slots
+    terms = view.status.terms
+    if (
+        len(seconds) < 2
+        or terms is None
+        or sum(p.slots for p in view.recent_heartbeats(now)) != slots
+    ):
         return  # The heartbeats of some workers are missing.
     each = list(seconds.values())
-    step_seconds, ideal = optimal_step_seconds(slots, each), slots / sum(1 / took for took in each)
-    wasted = IDLE_FRACTION if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised else IDLE_FRACTION / 2
+    step_seconds = optimal_step_seconds(slots, each)
+    ideal = slots / sum(1 / took for took in each)
+    wasted = (
+        IDLE_FRACTION
+        if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised
+        else IDLE_FRACTION / 2
+    )
     if step_seconds - ideal < max(MIN_IDLE_SECONDS, wasted * step_seconds):
         return
-    enough, samples = (step_seconds + ideal) / 2, terms.micro_batch
+    enough = (step_seconds + ideal) / 2
+    samples = terms.micro_batch
     finer = next(
         (
             n
@@ -102,25 +130,42 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
         0,
     )
     slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
-    without = optimal_step_seconds(slots, [took for worker, took in seconds.items() if worker != slowest])
+    without = optimal_step_seconds(
+        slots, [took for worker, took in seconds.items() if worker != slowest]
+    )
     hints = []
     if finer:
         size = f"a micro-batch size of {samples // finer} instead of {samples}"
-        hints.append(f"split the same batch into smaller micro-batches: use --slots {finer * slots} and {size}")
+        hints.append(
+            f"split the same batch into smaller micro-batches: use --slots {finer * slots} and "
+            f"{size}"
+        )
     if without < DRAIN_THRESHOLD * step_seconds:
-        hints.append(f"run `reknit drain {slowest}`, which would reduce the compute time to {without * 1e3:.0f} ms")
+        hints.append(
+            f"run `reknit drain {slowest}`, which would reduce the compute time to "
+            f"{without * 1e3:.0f} ms"
+        )
     if hints:
         reason = (
-            f"{format_count(slots, 'slot')} cannot be balanced across these {format_count(len(each), 'worker')}, "
-            f"which are idle for {1 - ideal / step_seconds:.0%} "
-            f"of the {step_seconds * 1e3:.0f} ms of compute time per step"
+            f"{format_count(slots, 'slot')} cannot be balanced across these "
+            f"{format_count(len(each), 'worker')}, which are idle for "
+            f"{1 - ideal / step_seconds:.0%} of the {step_seconds * 1e3:.0f} ms of compute time "
+            "per step"
         )
-        yield Finding(AlertType.LOAD_IMBALANCE, view.job, reason, "; or ".join(hints), hold=3 * HOLD, release=3 * HOLD)
+        yield Finding(
+            AlertType.LOAD_IMBALANCE,
+            view.job,
+            reason,
+            "; or ".join(hints),
+            hold=3 * HOLD,
+            release=3 * HOLD,
+        )
 
 
 def median_without(ordered: list[float], value: float) -> float:
     """Return the median of a sorted list of at least two values, excluding one occurrence of `value`."""
-    at, left = bisect.bisect_left(ordered, value), len(ordered) - 1
+    at = bisect.bisect_left(ordered, value)
+    left = len(ordered) - 1
 
     def nth(i: int) -> float:
         return ordered[i if i < at else i + 1]
@@ -132,7 +177,8 @@ def median_without(ordered: list[float], value: float) -> float:
 
 
 MIN_SLOWDOWN = 3.0  # Minimum ratio of the worker's compute time to that of the others.
-MIN_WORSENING = 1.5  # Minimum ratio of the slowdown in the last third of the samples to that in the first third.
+# Minimum ratio of the slowdown in the last third of the samples to that in the first third.
+MIN_WORSENING = 1.5
 MIN_WORSENING_SECONDS = 60.0  # Minimum number of seconds that the samples must span.
 WORSENING_RELEASE = 10.0
 
@@ -140,23 +186,37 @@ WORSENING_RELEASE = 10.0
 def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
     """Report slow workers whose compute time continues to increase."""
     for worker, trend in view.signals.slowness.items():
-        known, values = view.status.workers.get(worker), [value for _, value in trend.samples]
+        known = view.status.workers.get(worker)
+        values = [value for _, value in trend.samples]
         third = len(values) // 3
         if known is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
             continue
-        first, last = sum(values[:third]) / third, sum(values[-third:]) / third
+        first = sum(values[:third]) / third
+        last = sum(values[-third:]) / third
         if last < MIN_SLOWDOWN or last < MIN_WORSENING * first:
             continue
         reason = (
-            f"{worker} on {known.node} is slowing down: it takes {last:.1f} times as long per micro-batch as the "
-            f"other workers, up from {first:.1f} times {trend.span / 60:.0f} minutes ago"
+            f"{worker} on {known.node} is slowing down: it takes {last:.1f} times as long per "
+            f"micro-batch as the other workers, up from {first:.1f} times {trend.span / 60:.0f} "
+            "minutes ago"
         )
         hint = f"check what else runs on {known.node}, and whether its CPU is overheating"
         first_time = (
             known.node not in view.signals.replaced
         )  # If a replacement also slowed down, the machine is at fault.
-        action = remediation.replace(view, worker) if first_time else remediation.drain(view, known.node, hint)
-        yield Finding(AlertType.STRAGGLER_WORSENING, worker, reason, **action, hold=HOLD, release=WORSENING_RELEASE)
+        action = (
+            remediation.replace(view, worker)
+            if first_time
+            else remediation.drain(view, known.node, hint)
+        )
+        yield Finding(
+            AlertType.STRAGGLER_WORSENING,
+            worker,
+            reason,
+            **action,
+            hold=HOLD,
+            release=WORSENING_RELEASE,
+        )
 
 
 RULES = (

@@ -1,7 +1,8 @@
 """Private and undocumented APIs of the Python standard library that reknit uses.
 
-``pyproject.toml`` limits the version of Python, and ``test_stdlib_internals.py`` checks these APIs against the running
-interpreter. The forkserver and every worker import this module, so it imports only the standard library.
+``pyproject.toml`` limits the version of Python, and ``test_stdlib_internals.py`` checks these APIs
+against the running interpreter. The forkserver and every worker import this module, so it imports
+only the standard library.
 """
 
 # ruff: noqa: SLF001
@@ -23,7 +24,9 @@ from types import FrameType
 from typing import Any
 
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
-"""The private `multiprocessing` class of a main process, captured when the forkserver imports this module."""
+"""The private `multiprocessing` class of a main process, captured when the forkserver imports this
+module.
+"""
 
 
 # ------------------------------------------------------------------------------------------------------ multiprocessing
@@ -40,10 +43,14 @@ def set_temp_dir(path: str) -> None:
 
 
 def reset_current_process() -> None:
-    """Make ``multiprocessing`` treat this process as a main process. It keeps its temporary directory."""
+    """Make ``multiprocessing`` treat this process as a main process.
+
+    It keeps its temporary directory.
+    """
     main = _MAIN_PROCESS()
     main._config["tempdir"] = process.current_process()._config.get("tempdir")
-    process._current_process, process._parent_process = main, None
+    process._current_process = main
+    process._parent_process = None
 
 
 def is_importing_parents_script() -> bool:
@@ -82,7 +89,10 @@ def forkserver_pid() -> int | None:
 
 
 def forkserver_key() -> bytes:
-    """Return the authentication key that the forkserver requires since Python 3.14. It is empty in earlier versions."""
+    """Return the authentication key that the forkserver requires since Python 3.14.
+
+    It is empty in earlier versions.
+    """
     return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""
 
 
@@ -127,7 +137,8 @@ def read_exit_code(sentinel: int) -> int:
     """Read the exit status or negated signal number that the forkserver writes to the sentinel of a process.
 
     Raises:
-        EOFError: If the forkserver has exited without writing it. ``Process.exitcode`` would be 255 in that case.
+        EOFError: If the forkserver has exited without writing it. ``Process.exitcode`` would be 255
+            in that case.
     """
     return int(forkserver.read_signed(sentinel))
 
@@ -148,8 +159,9 @@ def run_exit_functions() -> None:
 def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
     """Return the frames of a running thread and their line numbers, innermost first, or [] if there is no such thread.
 
-    Python 3.11 can collect garbage while it allocates a frame object. If a finalizer then releases the GIL, the other
-    thread can leave the frame, and the interpreter crashes or deadlocks (see CPython issue 106883).
+    Python 3.11 can collect garbage while it allocates a frame object. If a finalizer then releases
+    the GIL, the other thread can leave the frame, and the interpreter crashes or deadlocks (see
+    CPython issue 106883).
     """
     must_pause_collector = sys.version_info < (3, 12) and gc.isenabled()
     if must_pause_collector:

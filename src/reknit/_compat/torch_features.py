@@ -1,8 +1,9 @@
 """The features of reknit that need private APIs of torch, and a probe for each of them.
 
-reknit accepts every new release of torch. Instead of comparing version numbers, it calls the functions of
-``torch_internals`` on small inputs and checks the results, so that a change in torch affects only the feature that needs
-the API. Importing this module does not import torch. ``reknit doctor`` runs it as a program.
+reknit accepts every new release of torch. Instead of comparing version numbers, it calls the
+functions of ``torch_internals`` on small inputs and checks the results, so that a change in torch
+affects only the feature that needs the API. Importing this module does not import torch.
+``reknit doctor`` runs it as a program.
 """
 
 # ruff: noqa: PLC0415
@@ -24,7 +25,10 @@ from reknit._utils.errors import UsageError
 
 from . import torch_internals
 
-HINT = "correct the setting if one is named; otherwise upgrade reknit, or install an earlier version of torch"
+HINT = (
+    "correct the setting if one is named; otherwise upgrade reknit, or install an earlier "
+    "version of torch"
+)
 _TIMEOUT = datetime.timedelta(seconds=45)
 
 
@@ -37,7 +41,10 @@ class Feature:
     probe: Callable[[], None]  # Raises an exception if an API is missing or behaves differently.
 
     def problem(self) -> str:
-        """Run the probe. Return why the feature is unavailable, or an empty string if it is available."""
+        """Run the probe.
+
+        Return why the feature is unavailable, or an empty string if it is available.
+        """
         try:
             self.probe()
         except Exception as error:  # noqa: BLE001 - A changed API can raise anything.
@@ -52,7 +59,9 @@ class Feature:
         """
         if problem := self.problem():
             version = sys.modules["torch"].__version__
-            raise UsageError(f"{self.name} is unavailable with torch {version} ({problem})", hint=HINT)
+            raise UsageError(
+                f"{self.name} is unavailable with torch {version} ({problem})", hint=HINT
+            )
 
 
 def _expect(api: str, found: object, expected: object) -> None:
@@ -60,7 +69,8 @@ def _expect(api: str, found: object, expected: object) -> None:
         raise RuntimeError(f"{api} gave {found!r} instead of {expected!r}")
 
 
-# These probes also run in the process of a script, so they must not draw random numbers or initialize a device.
+# These probes also run in the process of a script, so they must not draw random numbers or
+# initialize a device.
 
 
 def _probe_ring_mode() -> None:
@@ -71,17 +81,27 @@ def _probe_ring_mode() -> None:
         version = torch_internals.tensor_version(tensor)
         torch_internals.copy_all([tensor], [tensor + 1])
         _expect("_foreach_copy_", tensor.tolist(), [1])
-        _expect("the version counter", torch_internals.tensor_version(tensor.zero_()) > version, True)
+        _expect(
+            "the version counter", torch_internals.tensor_version(tensor.zero_()) > version, True
+        )
         loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
         _expect("the saved reduction of a loss", torch_internals.loss_reduction(loss.grad_fn), 2)
         layer = torch.nn.BatchNorm1d(1)
     layer.register_buffer("cache", None, persistent=False)
-    _expect("Module._parameters", torch_internals.own_parameters(layer)["weight"] is layer.weight, True)
+    _expect(
+        "Module._parameters", torch_internals.own_parameters(layer)["weight"] is layer.weight, True
+    )
     _expect("Module._buffers", torch_internals.own_buffers(layer)["cache"], None)
-    _expect("Module._modules", torch_internals.own_modules(torch.nn.Sequential(layer)), {"0": layer})
+    _expect(
+        "Module._modules", torch_internals.own_modules(torch.nn.Sequential(layer)), {"0": layer}
+    )
     _expect("the persistence of a buffer", torch_internals.is_persistent(layer, "cache"), False)
     _expect("the base class of normalization layers", torch_internals.is_norm_layer(layer), True)
-    _expect("the metadata of a state dict", list(torch_internals.state_dict_metadata(layer.state_dict())), [""])
+    _expect(
+        "the metadata of a state dict",
+        list(torch_internals.state_dict_metadata(layer.state_dict())),
+        [""],
+    )
     _expect("tree_map", torch_internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
     _expect("ExceptionWrapper", hasattr(torch_internals.exception_wrapper(), "reraise"), True)
     _expect("the iterator of a DataLoader", torch_internals.can_stop_loader_processes(), True)
@@ -90,7 +110,9 @@ def _probe_ring_mode() -> None:
 
 
 def _probe_loader_iterator() -> None:
-    _expect("the iterator of persistent workers", torch_internals.can_set_persistent_iterator(), True)
+    _expect(
+        "the iterator of persistent workers", torch_internals.can_set_persistent_iterator(), True
+    )
 
 
 def _probe_iterator_sampler() -> None:
@@ -102,7 +124,9 @@ def _probe_iterator_sampler() -> None:
     with torch.device("cpu"):
         iterator = iter(loader)
     _expect(
-        "the sampler of a loader's iterator", torch_internals.unstarted_index_sampler(iterator), loader.batch_sampler
+        "the sampler of a loader's iterator",
+        torch_internals.unstarted_index_sampler(iterator),
+        loader.batch_sampler,
     )
     _expect("whether a loader's iterator has workers", torch_internals.has_workers(iterator), False)
 
@@ -118,12 +142,13 @@ def _probe_nccl_transport() -> None:
         _expect("the list of missing NCCL APIs", torch_internals.missing_nccl_apis(), [])
 
 
-# These probes create process groups or import large modules, so they need a process of their own. A rank checks the
-# script's process group instead.
+# These probes create process groups or import large modules, so they need a process of their own. A
+# rank checks the script's process group instead.
 
 
 def _hash_store() -> Any:
-    return importlib.import_module("torch.distributed").HashStore()  # torch's annotations do not export this class.
+    # torch's annotations do not export this class.
+    return importlib.import_module("torch.distributed").HashStore()
 
 
 def _probe_group_timeout() -> None:
@@ -143,7 +168,8 @@ def _probe_collective_errors() -> None:
     try:
         dist.new_group()
         errors = {
-            name: torch_internals.backend_error(backend) for name, backend in torch_internals.accelerator_backends()
+            name: torch_internals.backend_error(backend)
+            for name, backend in torch_internals.accelerator_backends()
         }
         _expect("the errors of two process groups", list(errors.values()), [None, None])
     finally:
@@ -174,18 +200,29 @@ def _probe_hang_detection() -> None:
     torch_internals.enable_flight_recorder()
     store = _hash_store()
     with ThreadPoolExecutor(2) as threads:
-        groups: list[Any] = list(threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2)))
+        groups: list[Any] = list(
+            threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
+        )
     early, late = groups
     torch_internals.check_flight_recorder("gloo")
     before = torch_internals.collective_counters()
     work = early.allreduce([torch.ones(1)])
     try:
-        _expect("a change of the flight recorder's counters", torch_internals.collective_counters() != before, True)
-        is_pending = torch_internals.may_have_pending_collective(torch_internals.collective_counters())
+        _expect(
+            "a change of the flight recorder's counters",
+            torch_internals.collective_counters() != before,
+            True,
+        )
+        is_pending = torch_internals.may_have_pending_collective(
+            torch_internals.collective_counters()
+        )
         _expect("the flight recorder's counters during a collective", is_pending, True)
         running = torch_internals.running_collectives(torch_internals.collective_counters())
         _expect("the flight recorder's running collectives", bool(running), True)
-        pending = [(c.description.partition(" ")[0], c.shapes) for c in torch_internals.pending_collectives()]
+        pending = [
+            (c.description.partition(" ")[0], c.shapes)
+            for c in torch_internals.pending_collectives()
+        ]
         _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
     finally:
         late.allreduce([torch.ones(1)]).wait()
@@ -209,7 +246,11 @@ def _probe_unreduced_gradients() -> None:
         for sync in (False, True):
             sharded.set_requires_gradient_sync(sync)
             layer(torch.ones(1, 1)).sum().backward()
-            _expect("the unreduced gradients of FSDP2", torch_internals.has_unreduced_gradients(layer), not sync)
+            _expect(
+                "the unreduced gradients of FSDP2",
+                torch_internals.has_unreduced_gradients(layer),
+                not sync,
+            )
     finally:
         dist.destroy_process_group()
 
@@ -222,13 +263,21 @@ def _probe_bucket_order() -> None:
     dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
     try:
         for static_graph, order in ((False, ""), (True, "0, 1")):
-            model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), static_graph=static_graph)
+            model = torch.nn.parallel.DistributedDataParallel(
+                torch.nn.Linear(1, 1), static_graph=static_graph
+            )
             torch_internals.bucket_configuration(model)
             _expect("the initial bucket order", torch_internals.bucket_order(model), "")
             if order:
-                _expect("setting the bucket order", torch_internals.set_bucket_order(model, order), True)
+                _expect(
+                    "setting the bucket order", torch_internals.set_bucket_order(model, order), True
+                )
             model(torch.ones(1, 1)).sum().backward()
-            _expect("the first pass of a static graph", torch_internals.has_traced_static_graph(model), static_graph)
+            _expect(
+                "the first pass of a static graph",
+                torch_internals.has_traced_static_graph(model),
+                static_graph,
+            )
             _expect("rebuilding the buckets", torch_internals.rebuild_buckets(model), not order)
             _expect("the rebuilt bucket order", torch_internals.bucket_order(model), order or "1 0")
     finally:
@@ -241,7 +290,11 @@ def _probe_wrapper_names() -> None:
     layer = torch.nn.Linear(1, 1)
     compiled: Any = torch.compile(layer, backend="eager")
     _expect("the module inside torch.compile", torch_internals.uncompiled(compiled), layer)
-    _expect("the list of prefixes", torch_internals.installed_wrapper_prefixes(), torch_internals.WRAPPER_PREFIXES)
+    _expect(
+        "the list of prefixes",
+        torch_internals.installed_wrapper_prefixes(),
+        torch_internals.WRAPPER_PREFIXES,
+    )
 
 
 def _probe_numa_binding() -> None:
@@ -268,7 +321,8 @@ GROUP_TIMEOUT = Feature(
 )
 COLLECTIVE_ERRORS = Feature(
     "detecting failed NCCL collectives",
-    "a snapshot after an NCCL timeout can be corrupt unless you set TORCH_NCCL_ASYNC_ERROR_HANDLING=3",
+    "a snapshot after an NCCL timeout can be corrupt unless you set "
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING=3",
     _probe_collective_errors,
 )
 BUCKET_ORDER = Feature(
@@ -288,13 +342,17 @@ ITERATOR_SAMPLER = Feature(
 )
 RNG_TRACKER = Feature(
     "restoring the RNG tracker of DTensor",
-    "after a resume, the first random operator on a DTensor gives all ranks the generator of rank 0",
+    "after a resume, the first random operator on a DTensor gives all ranks the generator of "
+    "rank 0",
     _probe_rng_tracker,
 )
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
-NCCL_TRANSPORT = Feature("the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport)
+NCCL_TRANSPORT = Feature(
+    "the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport
+)
 FEATURES = (
-    HANG_DETECTION,  # This is first, because torch configures its flight recorder with the first process group.
+    # This is first, because torch configures its flight recorder with the first process group.
+    HANG_DETECTION,
     GROUP_TIMEOUT,
     COLLECTIVE_ERRORS,
     BUCKET_ORDER,
@@ -303,7 +361,11 @@ FEATURES = (
     RNG_TRACKER,
     RING_MODE,
     NCCL_TRANSPORT,
-    Feature("removing wrapper prefixes from weight names", "exported names may keep a prefix", _probe_wrapper_names),
+    Feature(
+        "removing wrapper prefixes from weight names",
+        "exported names may keep a prefix",
+        _probe_wrapper_names,
+    ),
     Feature(
         "detecting an unfinished accumulation of FSDP2",
         "each step of reknit.State must be a complete accumulation",

@@ -1,6 +1,7 @@
 """Private APIs of torch that reknit uses. Importing this module does not import torch.
 
-``torch_features.py`` probes them in the installed version, and says which feature needs each of them.
+``torch_features.py`` probes them in the installed version, and says which feature needs each of
+them.
 """
 
 # ruff: noqa: SLF001
@@ -25,9 +26,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION = "_dump_fr_trace_json", "_dump_nccl_trace_json"
-_BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # The first takes precedence.
-_OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")  # The last one never waits.
+_DUMP_FUNCTION = "_dump_fr_trace_json"
+_NCCL_DUMP_FUNCTION = "_dump_nccl_trace_json"
+# The first takes precedence.
+_BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+# The last one never waits.
+_OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")
 _COLLECTIVE_MODULES = (
     "torch.distributed.distributed_c10d",
     "torch.distributed._functional_collectives",
@@ -52,7 +56,9 @@ DYNAMO_MODULE = "torch._dynamo"
 """The module that torch imports when a script creates its first optimizer."""
 
 WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
-"""The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter names."""
+"""The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter
+names.
+"""
 
 DCP_METADATA_GLOBALS = {
     "collections": ("OrderedDict",),
@@ -70,7 +76,9 @@ DCP_METADATA_GLOBALS = {
         "_MEM_FORMAT_ENCODING",
     ),
 }
-"""The classes and functions, by module, that the pickled ``.metadata`` file of a distributed checkpoint refers to."""
+"""The classes and functions, by module, that the pickled ``.metadata`` file of a distributed
+checkpoint refers to.
+"""
 
 
 # ------------------------------------------------------------------------------------------------------------- Tensors
@@ -89,7 +97,8 @@ def has_custom_storage(tensor: torch.Tensor) -> bool:
     plain = sys.modules["torch"].Tensor
     is_parameter_flag = {"_is_param", "_is_buffer"}
     return (
-        type(tensor).__torch_dispatch__ is not plain.__torch_dispatch__ or not vars(tensor).keys() <= is_parameter_flag
+        type(tensor).__torch_dispatch__ is not plain.__torch_dispatch__
+        or not vars(tensor).keys() <= is_parameter_flag
     )
 
 
@@ -109,23 +118,32 @@ def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
 
 
 # ------------------------------------------------------------------------------------------------------------- Modules
-# These return a module's own dictionaries. Unlike the public iterators, they include entries that are None.
+# These return a module's own dictionaries. Unlike the public iterators, they include entries that
+# are None.
 
-own_parameters: Callable[[torch.nn.Module], dict[str, torch.nn.Parameter | None]] = operator.attrgetter("_parameters")
-own_buffers: Callable[[torch.nn.Module], dict[str, torch.Tensor | None]] = operator.attrgetter("_buffers")
-own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = operator.attrgetter("_modules")
+own_parameters: Callable[[torch.nn.Module], dict[str, torch.nn.Parameter | None]] = (
+    operator.attrgetter("_parameters")
+)
+own_buffers: Callable[[torch.nn.Module], dict[str, torch.Tensor | None]] = operator.attrgetter(
+    "_buffers"
+)
+own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = operator.attrgetter(
+    "_modules"
+)
 
 
 def has_unreduced_gradients(module: torch.nn.Module) -> bool:
     """Return whether FSDP2 holds gradients for a module that it has not yet added to the parameters' ``grad``.
 
-    They remain after a backward pass with ``set_requires_gradient_sync(False)`` or ``set_requires_all_reduce(False)``.
+    They remain after a backward pass with ``set_requires_gradient_sync(False)`` or
+    ``set_requires_all_reduce(False)``.
     """
     sharded_class: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     states = [one._get_fsdp_state() for one in module.modules() if isinstance(one, sharded_class)]
     # Earlier versions of torch have at most one group for each module.
     lists = [
-        one._fsdp_param_groups if hasattr(one, "_fsdp_param_groups") else [one._fsdp_param_group] for one in states
+        one._fsdp_param_groups if hasattr(one, "_fsdp_param_groups") else [one._fsdp_param_group]
+        for one in states
     ]
     groups = [group for one in lists for group in one if group is not None]
     return any(group._partial_reduce_output is not None for group in groups) or any(
@@ -152,13 +170,18 @@ def uncompiled(module: torch.nn.Module) -> Any:
 
 
 def installed_wrapper_prefixes() -> tuple[str, ...]:
-    """Return what ``WRAPPER_PREFIXES`` should be for the installed version. This imports large parts of torch."""
+    """Return what ``WRAPPER_PREFIXES`` should be for the installed version.
+
+    This imports large parts of torch.
+    """
     torch = sys.modules["torch"]
     compiled = torch.compile(torch.nn.Linear(1, 1, bias=False), backend="eager")
     return (
         next(compiled.named_parameters())[0].removesuffix("weight"),
         importlib.import_module("torch.distributed.fsdp._common_utils").FSDP_PREFIX,
-        importlib.import_module("torch.distributed.algorithms._checkpoint.checkpoint_wrapper")._CHECKPOINT_PREFIX,
+        importlib.import_module(
+            "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
+        )._CHECKPOINT_PREFIX,
     )
 
 
@@ -173,7 +196,8 @@ def set_state_dict_metadata(state: Any, metadata: Any) -> None:
 
 
 # --------------------------------------------------------------------------------------------- DistributedDataParallel
-# A bucket order lists the indices of the parameters in each bucket, in the format of DDP's logging data: "3 2, 1 0".
+# A bucket order lists the indices of the parameters in each bucket, in the format of DDP's logging
+# data: "3 2, 1 0".
 
 
 def bucket_configuration(model: Any) -> str:
@@ -189,7 +213,10 @@ def has_traced_static_graph(model: Any) -> bool:
 
 
 def rebuild_buckets(model: Any) -> bool:
-    """Rebuild the buckets if the next forward pass would, and return whether it happened. This is collective."""
+    """Rebuild the buckets if the next forward pass would, and return whether it happened.
+
+    This is collective.
+    """
     rebuilt: bool = model.reducer._rebuild_buckets()
     model._has_rebuilt_buckets |= rebuilt
     return rebuilt
@@ -200,7 +227,8 @@ def bucket_order(model: Any) -> str:
     if not model._has_rebuilt_buckets:
         return ""
     key = "rebuilt_per_bucket_param_indices"
-    if key not in model._get_ddp_logging_data():  # DDP updates this data only in some forward passes.
+    # DDP updates this data only in some forward passes.
+    if key not in model._get_ddp_logging_data():
         model._set_ddp_runtime_logging_sample_rate(1)
         model.logger.set_runtime_stats_and_log()
         model._set_ddp_runtime_logging_sample_rate(_DDP_LOGGING_SAMPLE_RATE)
@@ -208,15 +236,21 @@ def bucket_order(model: Any) -> str:
 
 
 def is_view(tensor: Any) -> bool:
-    """Return whether a tensor is a view. A gradient in a bucket is one, and a new gradient from autograd is not."""
+    """Return whether a tensor is a view.
+
+    A gradient in a bucket is one, and a new gradient from autograd is not.
+    """
     return getattr(tensor, "_base", None) is not None
 
 
 def set_bucket_order(model: Any, order: str) -> bool:
-    """Rebuild the buckets in the given order, without communication. Return False if DDP has already rebuilt them.
+    """Rebuild the buckets in the given order, without communication.
 
-    When DDP rebuilds its buckets, it adopts those that rank 0 broadcasts: first the indices and the number of buckets,
-    and then the length of each bucket. For this one call, the reducer gets a process group that supplies these values.
+    Return False if DDP has already rebuilt them.
+
+    When DDP rebuilds its buckets, it adopts those that rank 0 broadcasts: first the indices and the
+    number of buckets, and then the length of each bucket. For this one call, the reducer gets a
+    process group that supplies these values.
     """
     torch = sys.modules["torch"]
     buckets = [[int(index) for index in bucket.split()] for bucket in order.split(",")]
@@ -230,7 +264,8 @@ def set_bucket_order(model: Any, order: str) -> bool:
             return torch._C._distributed_c10d._create_work_from_future(done)
 
     group = SavedBroadcasts(0, 1)
-    model.reducer._push_all_rebuilt_params()  # DDP rebuilds its buckets only if it has recorded some order.
+    # DDP rebuilds its buckets only if it has recorded some order.
+    model.reducer._push_all_rebuilt_params()
     model.reducer._update_process_group(group)
     try:
         return rebuild_buckets(model)
@@ -257,7 +292,9 @@ class _PersistentIterator:
     """Takes the place of the iterator that a ``DataLoader`` with persistent workers resets for each epoch."""
 
     def __init__(self, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
-        self.iterator, self._next_epoch, self._owner = iterator, next_epoch, owner
+        self.iterator = iterator
+        self._next_epoch = next_epoch
+        self._owner = owner
 
     def __iter__(self) -> Any:
         return self
@@ -291,7 +328,9 @@ def persistent_iterator(loader: Any) -> Any:
     return kept.iterator if isinstance(kept, _PersistentIterator) else kept
 
 
-def set_persistent_iterator(loader: Any, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
+def set_persistent_iterator(
+    loader: Any, iterator: Any, next_epoch: Callable[[], None], owner: Any
+) -> None:
     """Make ``iter(loader)`` call ``next_epoch`` and then yield from ``iterator``, instead of starting workers.
 
     ``owner`` is the iterator of torch that owns the worker processes.
@@ -301,7 +340,9 @@ def set_persistent_iterator(loader: Any, iterator: Any, next_epoch: Callable[[],
 
 def can_set_persistent_iterator() -> bool:
     """Return whether a ``DataLoader`` uses the iterator that ``set_persistent_iterator`` gives it."""
-    loader = importlib.import_module("torch.utils.data").DataLoader([], num_workers=1, persistent_workers=True)
+    loader = importlib.import_module("torch.utils.data").DataLoader(
+        [], num_workers=1, persistent_workers=True
+    )
     if persistent_iterator(loader) is not None:
         return False
     epochs: list[int] = []
@@ -320,7 +361,8 @@ def can_stop_loader_processes() -> bool:
 def worker_info(info: Any) -> Iterator[None]:
     """Make ``get_worker_info`` return `info` inside the context."""
     worker: Any = importlib.import_module("torch.utils.data._utils.worker")
-    before, worker._worker_info = worker._worker_info, info
+    before = worker._worker_info
+    worker._worker_info = info
     try:
         yield
     finally:
@@ -328,13 +370,15 @@ def worker_info(info: Any) -> Iterator[None]:
 
 
 # ------------------------------------------------------------------------------------------------------ Process groups
-# The flight recorder keeps the latest collectives of a process. Its functions raise if its format has changed.
+# The flight recorder keeps the latest collectives of a process. Its functions raise if its format
+# has changed.
 
 
 def accelerator_use() -> tuple[object, ...]:
     """Return a value that changes when this process takes accelerator memory, and is empty while it has none.
 
-    Loading the driver takes none, but creating a context does. If torch cannot tell, each initialized device counts.
+    Loading the driver takes none, but creating a context does. If torch cannot tell, each
+    initialized device counts.
     """
     torch = sys.modules["torch"]
     accelerator = torch.accelerator.current_accelerator()
@@ -355,10 +399,12 @@ def reserved_memory(device_module: Any, index: int) -> int | None:
 
 
 def enable_flight_recorder() -> None:
-    """Switch the flight recorder on, unless the user has configured it. Call this before creating a process group.
+    """Switch the flight recorder on, unless the user has configured it.
 
-    Recent versions of torch use this size by default, but torch 2.9 records nothing. Only native code sees the
-    variable, so ``os.environ`` remains the same as with torchrun.
+    Call this before creating a process group.
+
+    Recent versions of torch use this size by default, but torch 2.9 records nothing. Only native
+    code sees the variable, so ``os.environ`` remains the same as with torchrun.
     """
     if not any(name in os.environ for name in _BUFFER_SIZE_VARIABLES):
         os.putenv(_BUFFER_SIZE_VARIABLES[0], "2000")
@@ -368,21 +414,26 @@ def check_flight_recorder(backends: str) -> None:
     """Check that the flight recorder records the collectives of a process group that already exists.
 
     Args:
-        backends: The backends of the group, as ``torch.distributed.get_backend_config`` returns them.
+        backends: The backends of the group, as ``torch.distributed.get_backend_config`` returns
+            them.
 
     Raises:
         RuntimeError: If the flight recorder is missing or switched off, or does not know the group.
     """
     variable = next((name for name in _BUFFER_SIZE_VARIABLES if name in os.environ), None)
     if variable is not None and int(os.environ[variable]) <= 0:
-        raise RuntimeError(f"{variable}={os.environ[variable]} switches off torch's flight recorder")
+        raise RuntimeError(
+            f"{variable}={os.environ[variable]} switches off torch's flight recorder"
+        )
     # NCCL registers a group only when it creates a communicator, which may be much later.
     is_nccl = "nccl" in backends and sys.modules["torch.distributed"].is_nccl_available()
     function = _NCCL_DUMP_FUNCTION if is_nccl else _DUMP_FUNCTION
     if not hasattr(sys.modules["torch"]._C._distributed_c10d, function):
         raise RuntimeError(f"torch has no function {function} to read its flight recorder")
     if not is_nccl and not any(dump["pg_config"] for dump in _dumps(entries=False)):
-        raise RuntimeError(f"torch's flight recorder does not record this process group ({backends})")
+        raise RuntimeError(
+            f"torch's flight recorder does not record this process group ({backends})"
+        )
 
 
 def collective_counters() -> list[dict[str, Any]]:
@@ -391,7 +442,11 @@ def collective_counters() -> list[dict[str, Any]]:
     This call takes only microseconds.
     """
     dumps = _dumps(entries=False)
-    return [counters | {"is_nccl": dump["is_nccl"]} for dump in dumps for counters in dump["pg_status"].values()]
+    return [
+        counters | {"is_nccl": dump["is_nccl"]}
+        for dump in dumps
+        for counters in dump["pg_status"].values()
+    ]
 
 
 def collective_progress(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int]]:
@@ -414,18 +469,23 @@ def count_collectives(counters: Sequence[dict[str, Any]]) -> int:
 
 def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
     """Return whether the latest collective that was started in some process group is not the latest that completed."""
-    return any(group["last_enqueued_collective"] != group["last_completed_collective"] for group in counters)
+    return any(
+        group["last_enqueued_collective"] != group["last_completed_collective"]
+        for group in counters
+    )
 
 
 def running_collectives(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int, int]]:
     """Return the index, latest collective and latest completed collective of each process group in which they differ.
 
-    With ``TORCH_NCCL_ENABLE_TIMING=1``, NCCL also records which collective the GPU has started. A collective that is
-    still queued behind other kernels then does not count. Otherwise, that counter remains -1.
+    With ``TORCH_NCCL_ENABLE_TIMING=1``, NCCL also records which collective the GPU has started. A
+    collective that is still queued behind other kernels then does not count. Otherwise, that
+    counter remains -1.
     """
     running = []
     for index, group in enumerate(counters):
-        started, completed = int(group["last_started_collective"]), int(group["last_completed_collective"])
+        started = int(group["last_started_collective"])
+        completed = int(group["last_completed_collective"])
         latest = started if started >= 0 else int(group["last_enqueued_collective"])
         if latest != completed:
             running.append((index, latest, completed))
@@ -452,13 +512,20 @@ def pending_collectives() -> list[PendingCollective]:
     """
     pending = []
     for dump in _dumps(entries=True):
-        busy_groups = {name for name, group in dump["pg_status"].items() if may_have_pending_collective([group])}
+        busy_groups = {
+            name
+            for name, group in dump["pg_status"].items()
+            if may_have_pending_collective([group])
+        }
         for entry in dump.get("entries", ()):
-            # All entries are parsed, so that a change of their format is noticed before there is a hang.
+            # All entries are parsed, so that a change of their format is noticed before there is a
+            # hang.
             collective = _parse_entry(entry)
             is_finished = entry["retired"] or entry["state"] == "completed"
             # The point-to-point operations of a batch are never retired.
-            is_reliable = not collective.is_p2p or (dump["is_nccl"] and str(entry["pg_id"]) in busy_groups)
+            is_reliable = not collective.is_p2p or (
+                dump["is_nccl"] and str(entry["pg_id"]) in busy_groups
+            )
             if is_reliable and not is_finished:
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
@@ -467,7 +534,11 @@ def pending_collectives() -> list[PendingCollective]:
 def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
     group = entry["process_group"][0]
     sequence = entry["collective_seq_id"]
-    operation = "send or recv" if entry["is_p2p"] else f"{entry['profiling_name'].partition(':')[2]} #{sequence}"
+    operation = (
+        "send or recv"
+        if entry["is_p2p"]
+        else f"{entry['profiling_name'].partition(':')[2]} #{sequence}"
+    )
     return PendingCollective(
         description=f"{operation} in process group {group}",
         shapes=f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else "",
@@ -527,9 +598,14 @@ def process_group_settings() -> list[GroupSettings]:
         if not isinstance(group, dist.ProcessGroup) or not group._device_types:
             continue
         wrappers = [group._get_backend(device) for device in group._device_types]
-        backends = [getattr(wrapper, "wrapped_pg", wrapper) for wrapper in wrappers]  # TORCH_DISTRIBUTED_DEBUG=DETAIL
-        observable = [backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS]
-        timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in observable]
+        # TORCH_DISTRIBUTED_DEBUG=DETAIL
+        backends = [getattr(wrapper, "wrapped_pg", wrapper) for wrapper in wrappers]
+        observable = [
+            backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS
+        ]
+        timeouts = [
+            getattr(getattr(backend, "options", None), "_timeout", None) for backend in observable
+        ]
         settings.append(
             GroupSettings(
                 name=group.group_name,
@@ -556,7 +632,9 @@ def default_group_timeout() -> datetime.timedelta | None:
         backends = [world._get_backend(device) for device in world._device_types]
     except (AttributeError, TypeError):
         return None
-    timeouts = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends]
+    timeouts = [
+        getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends
+    ]
     return max(filter(None, timeouts), default=None)
 
 
@@ -576,7 +654,10 @@ def create_rng_tracker(mesh: Any) -> None:
 
 
 def can_create_rng_tracker() -> bool:
-    """Return whether the names that :func:`create_rng_tracker` uses exist. Calling it would need an accelerator."""
+    """Return whether the names that :func:`create_rng_tracker` uses exist.
+
+    Calling it would need an accelerator.
+    """
     module = importlib.import_module(_DTENSOR_RANDOM_MODULE)
     parameters = inspect.signature(module.OffsetBasedRNGTracker).parameters
     return hasattr(module, "_rng_tracker") and "run_state_sync" in parameters
@@ -586,7 +667,10 @@ def can_create_rng_tracker() -> bool:
 
 
 def numa_cpus(mode: str, gpu: int) -> set[int]:
-    """Return the CPUs to which torchrun's ``--numa-binding`` binds the rank of a GPU. This initializes CUDA."""
+    """Return the CPUs to which torchrun's ``--numa-binding`` binds the rank of a GPU.
+
+    This initializes CUDA.
+    """
     return set(numa_query(mode, gpu)())
 
 
@@ -604,11 +688,16 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
 
 
 def batch_send_recv(
-    backend: Any, out: Sequence[torch.Tensor], destination: int, into: Sequence[torch.Tensor], source: int
+    backend: Any,
+    out: Sequence[torch.Tensor],
+    destination: int,
+    into: Sequence[torch.Tensor],
+    source: int,
 ) -> Callable[[], None]:
     """Start a batch of sends and receives, and return a function that makes the current stream wait for them.
 
-    This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not registered as a group.
+    This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not
+    registered as a group.
     """
     backend._start_coalescing()
     for tensor in out:
@@ -627,24 +716,31 @@ def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
 
 def accelerator_backends() -> Iterator[tuple[str, Any]]:
     """Yield the name and the accelerator's backend of each process group, including those of device meshes."""
-    for group, name in list(sys.modules["torch.distributed"].distributed_c10d._world.pg_names.items()):
+    for group, name in list(
+        sys.modules["torch.distributed"].distributed_c10d._world.pg_names.items()
+    ):
         for device in group._device_types:
             if device.type != "cpu":
                 backend = group._get_backend(device)
-                yield name, getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
+                # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
+                yield name, getattr(backend, "wrapped_pg", backend)
 
 
 def backend_error(backend: Any) -> str | None:
     """Return the name of the first error that a backend has recorded, such as ``TIMEOUT``, or None."""
     try:
         name: str = backend.get_error().name
-    except (AttributeError, RuntimeError):  # In earlier versions of torch, only NCCL records errors.
+    except (AttributeError, RuntimeError):
+        # In earlier versions of torch, only NCCL records errors.
         return None
     return None if name == "SUCCESS" else name
 
 
 def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
-    """Return whether a ``ProcessGroupNCCL`` has aborted its communicator. This waits for an abort in progress."""
+    """Return whether a ``ProcessGroupNCCL`` has aborted its communicator.
+
+    This waits for an abort in progress.
+    """
     torch = sys.modules["torch"]
     try:
         with torch.accelerator.device_index(None if device is None else device.index):
@@ -663,7 +759,11 @@ def can_read_nccl_errors() -> bool:
 def missing_nccl_apis() -> list[str]:
     """Return the attributes that ``batch_send_recv`` and ``set_backend_timeout`` need and that NCCL's backend lacks."""
     backend = sys.modules["torch.distributed"].ProcessGroupNCCL
-    needed = ((backend, "_start_coalescing"), (backend, "_end_coalescing"), (backend.Options, "_timeout"))
+    needed = (
+        (backend, "_start_coalescing"),
+        (backend, "_end_coalescing"),
+        (backend.Options, "_timeout"),
+    )
     return [name for owner, name in needed if not hasattr(owner, name)]
 
 
@@ -674,9 +774,12 @@ def rejecting_collectives(message: str) -> Iterator[None]:
     dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
 
     class Rejecting(base):  # type: ignore[misc]
-        def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        def __torch_dispatch__(
+            self, function: Any, types: Any, args: Any = (), kwargs: Any = None
+        ) -> Any:
             if dtensor in types:
-                return NotImplemented  # DTensor then dispatches its local operators and collectives to this mode.
+                # DTensor then dispatches its local operators and collectives to this mode.
+                return NotImplemented
             if "c10d" in function.namespace and not function.name().endswith("wait_tensor"):
                 raise RuntimeError(message)
             return function(*args, **(kwargs or {}))

@@ -26,14 +26,17 @@ _MAX_WRITE = 8 * 1024 * 1024
 class DurableFile:
     """A context manager that writes a file atomically and durably, and removes its temporary file on an exception.
 
-    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU time and
-    evicts no cached data, but reading the file soon afterward is slower.
+    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU
+    time and evicts no cached data, but reading the file soon afterward is slower.
 
-    After a call of `sync`, an `OSError` leaves the temporary file in place. A retry passes the size at that call as
-    `resume_at`, and continues at `written`, which is 0 if the temporary file was lost.
+    After a call of `sync`, an `OSError` leaves the temporary file in place. A retry passes the size
+    at that call as `resume_at`, and continues at `written`, which is 0 if the temporary file was
+    lost.
     """
 
-    def __init__(self, path: Path, mode: int = 0o644, *, direct: bool = False, resume_at: int | None = None) -> None:
+    def __init__(
+        self, path: Path, mode: int = 0o644, *, direct: bool = False, resume_at: int | None = None
+    ) -> None:
         self.path = path  # The final path.
         self.temp = temporary_path(path)
         self.written = 0  # Number of bytes written so far.
@@ -93,7 +96,10 @@ class DurableFile:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         try:
             try:
@@ -154,5 +160,7 @@ def own_directory(directory: Path) -> Path:
     directory.mkdir(0o700, exist_ok=True)
     found = directory.lstat()
     if found.st_uid != os.geteuid() or found.st_mode & 0o022:  # This also rejects symbolic links.
-        raise PermissionError(errno.EPERM, "the directory is writable by other users", str(directory))
+        raise PermissionError(
+            errno.EPERM, "the directory is writable by other users", str(directory)
+        )
     return directory

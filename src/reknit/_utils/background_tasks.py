@@ -9,7 +9,10 @@ from typing import Any, Self
 
 
 class Tasks:
-    """A set of running asyncio tasks that can be cancelled together. Each task handles its own exceptions."""
+    """A set of running asyncio tasks that can be cancelled together.
+
+    Each task handles its own exceptions.
+    """
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()

@@ -1,7 +1,7 @@
 """Runs file and console I/O on a thread, so that a destination that hangs cannot block an event loop.
 
-Unlike the threads of `asyncio.to_thread`, a writer's thread is not shared with other work, and the interpreter does not
-wait for it at exit.
+Unlike the threads of `asyncio.to_thread`, a writer's thread is not shared with other work, and the
+interpreter does not wait for it at exit.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 T = TypeVar("T")
-_OPERATION_BYTES = 256  # The approximate memory that a queued operation takes in addition to its data.
+# The approximate memory that a queued operation takes in addition to its data.
+_OPERATION_BYTES = 256
 
 _writers: weakref.WeakSet[BackgroundWriter] = weakref.WeakSet()
 
@@ -72,7 +73,10 @@ class BackgroundWriter:
         return 0.0 if since is None else time.monotonic() - since
 
     def offer(self, operation: Callable[[], object], size: int = 0) -> bool:
-        """Queue an operation that holds `size` bytes. If the queue is full, drop the operation and return False."""
+        """Queue an operation that holds `size` bytes.
+
+        If the queue is full, drop the operation and return False.
+        """
         if self.full:
             return False
         self.submit(operation, size)

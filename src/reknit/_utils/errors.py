@@ -1,11 +1,14 @@
-"""reknit's exception classes. Each has an exit code, and each instance can carry a hint for the user.
+"""reknit's exception classes.
+
+Each has an exit code, and each instance can carry a hint for the user.
 
 The exit codes are:
 
 * 0: success.
 * 1: the run failed.
 * 2: invalid usage or input.
-* 69 (`EX_UNAVAILABLE`): nodes were missing for `join_timeout` seconds, so the job should be requeued.
+* 69 (`EX_UNAVAILABLE`): nodes were missing for `join_timeout` seconds, so the job should be
+  requeued.
 * 75 (`EX_TEMPFAIL`): the control plane or the object store is unreachable, so a retry may help.
 * 77 (`EX_NOPERM`): the credentials or the job's secret were rejected.
 * 130 and 143: interrupted by SIGINT or terminated by SIGTERM.
@@ -18,14 +21,19 @@ import signal
 from collections.abc import Iterator
 
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError)
-"""The exceptions that parsing code can raise on untrusted data that is malformed or nested too deeply."""
+"""The exceptions that parsing code can raise on untrusted data that is malformed or nested too
+deeply.
+"""
 
 MISSING_NODES_EXIT_CODE = 69
-"""The exit code for `JobFinished.missing_nodes`. It differs from 75, with which a node leaves a job that continues."""
+"""The exit code for `JobFinished.missing_nodes`.
+
+It differs from 75, with which a node leaves a job that continues.
+"""
 
 RESTART_MODE_HINT = (
-    "Restart mode supports this script: start it without --ring, and use torch's DistributedDataParallel "
-    "instead of reknit.join()."
+    "Restart mode supports this script: start it without --ring, and use torch's "
+    "DistributedDataParallel instead of reknit.join()."
 )
 
 
@@ -52,10 +60,15 @@ class UsageError(ReknitError):
 
 
 class UnsupportedInRingMode(UsageError):
-    """The script uses a feature that ring mode does not support. The hint explains how to use restart mode."""
+    """The script uses a feature that ring mode does not support.
+
+    The hint explains how to use restart mode.
+    """
 
     def __init__(self, message: str, *, hint: str = "") -> None:
-        super().__init__(message, hint=f"{hint}. {RESTART_MODE_HINT}" if hint else RESTART_MODE_HINT)
+        super().__init__(
+            message, hint=f"{hint}. {RESTART_MODE_HINT}" if hint else RESTART_MODE_HINT
+        )
 
 
 class RunFailed(ReknitError):
@@ -75,7 +88,8 @@ class LogReplaced(ControlPlaneUnreachable):
 
 
 EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
-"""The exit codes of a ring worker that could not reach the broker, must resume, or received SIGTERM before registering.
+"""The exit codes of a ring worker that could not reach the broker, must resume, or received SIGTERM
+before registering.
 
 None of these is an error of the script, so a restart may succeed.
 """
@@ -108,13 +122,17 @@ class StaleWorld(ReknitError):
 
 
 class RefusedByJob(ReknitError):
-    """Raised when a worker is not admitted to a job. The message describes how it differs from the other workers."""
+    """Raised when a worker is not admitted to a job.
+
+    The message describes how it differs from the other workers.
+    """
 
 
 class StateError(ReknitError):
     """Training state could not be saved or loaded, for example due to an unsupported type or a shape mismatch.
 
-    Restart mode does not retry this error or a `UsageError`, so a fault that may be transient needs another type.
+    Restart mode does not retry this error or a `UsageError`, so a fault that may be transient needs
+    another type.
     """
 
 
@@ -136,7 +154,8 @@ class CheckpointError(ReknitError):
 class UnsupportedFormat(UsageError):
     """A checkpoint is intact, but was written by a version of reknit with another format.
 
-    This is not a `CheckpointError`, so that the code which skips or deletes damaged checkpoints does not handle it.
+    This is not a `CheckpointError`, so that the code which skips or deletes damaged checkpoints
+    does not handle it.
     """
 
 

@@ -22,7 +22,8 @@ def format_duration(seconds: float) -> str:
 def format_bytes(count: int) -> str:
     """Format a number of bytes, such as `1.5 GiB`, `20.0 MiB` or `3.1 KiB`."""
     unit, scale = next(
-        ((unit, scale) for unit, scale in (("GiB", 2**30), ("MiB", 2**20)) if count >= scale), ("KiB", 2**10)
+        ((unit, scale) for unit, scale in (("GiB", 2**30), ("MiB", 2**20)) if count >= scale),
+        ("KiB", 2**10),
     )
     return f"{count / scale:.1f} {unit}"
 
@@ -57,11 +58,16 @@ def did_you_mean(word: str, known: Sequence[str], others: str = "") -> str:
     """
     closest = closest_match(word, known)
     listing = f"{others}: {format_names(known, 10)}"
-    return " ".join(filter(None, [f"did you mean {closest!r}?" if closest else "", listing if others else ""]))
+    return " ".join(
+        filter(None, [f"did you mean {closest!r}?" if closest else "", listing if others else ""])
+    )
 
 
 def format_time_of_day(unix_time: float) -> str:
-    """Format a Unix time, for example as ``14:03:09 UTC``. The reader may be in another time zone than the job."""
+    """Format a Unix time, for example as ``14:03:09 UTC``.
+
+    The reader may be in another time zone than the job.
+    """
     minutes, seconds = divmod(int(unix_time), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours % 24:02}:{minutes:02}:{seconds:02} UTC"

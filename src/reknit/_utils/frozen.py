@@ -1,6 +1,7 @@
 """A faster `dataclasses.replace` for the states that reducers copy several times for each event.
 
-`dataclasses.replace` initializes every field again. With 50 fields, that takes half of the time of a replay.
+`dataclasses.replace` initializes every field again. With 50 fields, that takes half of the time of
+a replay.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ if TYPE_CHECKING:  # mypy checks the names and types of the fields only for this
 else:
 
     def replace(state: Any, /, **changes: Any) -> Any:
-        """Return a copy of a dataclass with some fields replaced. Cached properties are computed again."""
+        """Return a copy of a dataclass with some fields replaced.
+
+        Cached properties are computed again.
+        """
         fields = _copyable_fields(type(state))
         if fields is None or not fields.issuperset(changes):
             return dataclasses.replace(state, **changes)

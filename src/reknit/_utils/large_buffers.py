@@ -9,7 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 Buffer = npt.NDArray[np.uint8]
-"""A flat byte buffer, such as a micro-batch's gradients, an all-reduce result or a serialized state."""
+"""A flat byte buffer, such as a micro-batch's gradients, an all-reduce result or a serialized
+state.
+"""
 
 _WIPE_ON_FORK = 18  # MADV_WIPEONFORK, which the mmap module does not define.
 
@@ -17,8 +19,9 @@ _WIPE_ON_FORK = 18  # MADV_WIPEONFORK, which the mmap module does not define.
 def anonymous(size: int) -> mmap.mmap:
     """Allocate an anonymous buffer that uses huge pages if available and is not inherited by forked children.
 
-    The first access to this memory causes far fewer page faults than the first access to shared anonymous memory. If a
-    child inherited the buffer, each page would be copied on the parent's next write.
+    The first access to this memory causes far fewer page faults than the first access to shared
+    anonymous memory. If a child inherited the buffer, each page would be copied on the parent's
+    next write.
 
     Raises:
         OSError: If the memory cannot be allocated.

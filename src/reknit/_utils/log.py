@@ -1,11 +1,11 @@
 """Structured logging to stderr, as one line of text per record or as JSON if `REKNIT_LOG_FORMAT=json`.
 
-Create a logger with `_log = log.get("bus")`, and call it like `_log.warning("invalid message", subject=subject)`.
-Logging works without `setup`, which only adds process-wide fields. `REKNIT_LOG_LEVEL` (debug, info, warning or error)
-sets the lowest level that is written.
+Create a logger with `_log = log.get("bus")`, and call it like `_log.warning("invalid message",
+subject=subject)`. Logging works without `setup`, which only adds process-wide fields. `REKNIT_LOG_LEVEL`
+(debug, info, warning or error) sets the lowest level that is written.
 
-Workers share their process with the user's script, so this module leaves the global configuration of logging libraries
-to the script.
+Workers share their process with the user's script, so this module leaves the global configuration
+of logging libraries to the script.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _background: BackgroundWriter | None = None
 class Logger:
     """Writes the log records of one component.
 
-    Each method takes a message and any number of fields. The field `exc_info` is an exception, or True for the
-    exception that is being handled.
+    Each method takes a message and any number of fields. The field `exc_info` is an exception, or
+    True for the exception that is being handled.
     """
 
     def __init__(self, part: str) -> None:
@@ -70,7 +70,9 @@ def non_blocking() -> Iterator[None]:
         writer.flush(_FLUSH_TIMEOUT)
 
 
-def _write(level: str, part: str, event: str, /, *, exc_info: object = None, **fields: object) -> None:
+def _write(
+    level: str, part: str, event: str, /, *, exc_info: object = None, **fields: object
+) -> None:
     if _SEVERITY[level] < _SEVERITY.get(os.environ.get(LEVEL, "").lower(), _SEVERITY["info"]):
         return
     as_json = os.environ.get(FORMAT, "").lower() == "json"
@@ -85,7 +87,9 @@ def _write(level: str, part: str, event: str, /, *, exc_info: object = None, **f
     else:
         source = f"{fields.pop('service', 'reknit')}/{part}"
         details = "".join(f"  {name}={_format_value(value)}" for name, value in fields.items())
-        line = f"{time} {level:<7} {source}: {event}{details}".replace("\r", "\\r").replace("\n", "\\n")
+        line = f"{time} {level:<7} {source}: {event}{details}".replace("\r", "\\r").replace(
+            "\n", "\\n"
+        )
     if (writer := _background) is not None:
         writer.offer(lambda: _print(line), len(line))
     else:
@@ -102,7 +106,9 @@ def _exception_fields(error: BaseException, *, with_traceback: bool) -> dict[str
     frames = traceback.extract_tb(error.__traceback__)[-_FRAMES:]
     fields = {
         "error": f"{type(error).__name__}: {error}",
-        "at": " > ".join(f"{PurePath(frame.filename).name}:{frame.lineno} {frame.name}" for frame in frames),
+        "at": " > ".join(
+            f"{PurePath(frame.filename).name}:{frame.lineno} {frame.name}" for frame in frames
+        ),
     }
     if with_traceback:
         fields["traceback"] = "".join(traceback.format_exception(error))
@@ -110,5 +116,7 @@ def _exception_fields(error: BaseException, *, with_traceback: bool) -> dict[str
 
 
 def _format_value(value: object) -> str:
-    is_plain_word = isinstance(value, str) and value and not any(c.isspace() or c in "\"'=" for c in value)
+    is_plain_word = (
+        isinstance(value, str) and value and not any(c.isspace() or c in "\"'=" for c in value)
+    )
     return str(value) if is_plain_word else repr(value)

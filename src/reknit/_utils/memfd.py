@@ -1,7 +1,8 @@
 """Anonymous files in memory, and their seals. See `memfd_create(2)`.
 
-Python builds for old versions of glibc, such as those of conda, lack `os.memfd_create` and the constants for seals.
-This module therefore calls the C library, which added the function in glibc 2.27. PyTorch requires glibc 2.28.
+Python builds for old versions of glibc, such as those of conda, lack `os.memfd_create` and the
+constants for seals. This module therefore calls the C library, which added the function in glibc
+2.27. PyTorch requires glibc 2.28.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ def create(name: str, *, sealable: bool = False) -> int:
 
 
 def add_seals(descriptor: int, seals: int) -> None:
-    """Permanently forbid the operations that a bit mask of `SEAL_*` constants names. May raise `OSError`."""
+    """Permanently forbid the operations that a bit mask of `SEAL_*` constants names.
+
+    May raise `OSError`.
+    """
     fcntl.fcntl(descriptor, _F_ADD_SEALS, seals)
 
 

@@ -1,7 +1,8 @@
 """The msgpack codec for all network messages. This is the only module that imports msgpack.
 
-Use `encode` and `decode` for typed structs such as events, and `pack` and `unpack` for plain values. Decoding never
-executes code or trusts declared sizes. Invalid input raises `WireError` with the path of the offending field.
+Use `encode` and `decode` for typed structs such as events, and `pack` and `unpack` for plain
+values. Decoding never executes code or trusts declared sizes. Invalid input raises `WireError` with
+the path of the offending field.
 """
 
 from __future__ import annotations
@@ -19,19 +20,24 @@ from .non_utf8_text import BYTES
 T = TypeVar("T")
 LARGE = 4096  # Minimum size in bytes at which a message is compressed.
 LARGEST = 64 * 1024 * 1024  # Maximum size in bytes of a decompressed message.
-_DEFLATED = b"\x78"  # First byte of zlib data. In msgpack it is the integer 120, so no struct starts with it.
+# First byte of zlib data. In msgpack it is the integer 120, so no struct starts with it.
+_DEFLATED = b"\x78"
 
 
 def pack(value: Any) -> bytes:
     """Serialize plain values (None, bool, int, float, str, bytes, list, tuple, dict) as msgpack."""
     try:
         return bytes(msgpack.packb(value, use_bin_type=True))
-    except UnicodeEncodeError:  # The value contains a file name or argument that is not valid UTF-8.
+    except UnicodeEncodeError:
+        # The value contains a file name or argument that is not valid UTF-8.
         return bytes(msgpack.packb(value, use_bin_type=True, unicode_errors=BYTES))
 
 
 def unpack(data: bytes | memoryview) -> Any:
-    """Deserialize one msgpack value, with arrays as lists. Raise `WireError` if the data is invalid."""
+    """Deserialize one msgpack value, with arrays as lists.
+
+    Raise `WireError` if the data is invalid.
+    """
     try:
         try:
             return msgpack.unpackb(data, raw=False, strict_map_key=False)
@@ -47,13 +53,17 @@ def encode(value: Any) -> bytes:
 
 
 def decode(data: bytes | memoryview, kind: type[T] | Any) -> T:
-    """Deserialize a struct or tagged union of type `kind`. Raise `WireError` if the data does not match it."""
+    """Deserialize a struct or tagged union of type `kind`.
+
+    Raise `WireError` if the data does not match it.
+    """
     result: T
     try:
         # The fast path matters, because services decode thousands of heartbeats per second.
         result = _decoder(kind).decode(data)  # type: ignore[arg-type]  # every type is hashable
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        result = typed(unpack(data), kind)  # The slow path handles non-UTF-8 text or raises `WireError`.
+        # The slow path handles non-UTF-8 text or raises `WireError`.
+        result = typed(unpack(data), kind)
     return result
 
 
@@ -68,10 +78,14 @@ def plain(value: Any) -> Any:
 
 
 def typed(value: Any, kind: type[T] | Any) -> T:
-    """Convert deserialized built-in values to type `kind`. Raise `WireError` if a field is missing or invalid."""
+    """Convert deserialized built-in values to type `kind`.
+
+    Raise `WireError` if a field is missing or invalid.
+    """
     try:
         result: T = msgspec.convert(value, kind, builtin_types=(bytes,))
-    except (msgspec.ValidationError, UnicodeEncodeError) as error:  # The latter comes from formatting the error.
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        # The latter comes from formatting the error.
         raise WireError(f"message does not match its schema: {error}") from error
     return result
 
@@ -79,7 +93,8 @@ def typed(value: Any, kind: type[T] | Any) -> T:
 def deflate(data: bytes) -> bytes:
     """Compress an encoded struct with zlib if it is large, and otherwise return it unchanged.
 
-    A membership event lists all workers and goes to all of them, and its repetitive entries compress well.
+    A membership event lists all workers and goes to all of them, and its repetitive entries
+    compress well.
     """
     if not LARGE <= len(data) <= LARGEST:
         return data
@@ -100,5 +115,7 @@ def inflate(data: bytes) -> bytes:
     except zlib.error as error:
         raise WireError(f"failed to decompress a message ({error})") from error
     if not decompressor.eof or decompressor.unused_data:
-        raise WireError(f"a compressed message is malformed or expands to more than {LARGEST} bytes")
+        raise WireError(
+            f"a compressed message is malformed or expands to more than {LARGEST} bytes"
+        )
     return found

@@ -1,7 +1,8 @@
 """Encodes file names and command-line arguments that are not valid UTF-8.
 
-Python represents undecodable bytes as lone surrogates (PEP 383), which strict encoders reject. Use `errors=BYTES` for
-streams and msgpack, and `to_json` and `from_json` for files and environment variables.
+Python represents undecodable bytes as lone surrogates (PEP 383), which strict encoders reject. Use
+`errors=BYTES` for streams and msgpack, and `to_json` and `from_json` for files and environment
+variables.
 """
 
 from __future__ import annotations
@@ -15,14 +16,18 @@ import msgspec
 
 T = TypeVar("T")
 BYTES = "reknit.bytes"
-"""Name of a codec error handler that restores surrogates to their bytes and escapes other unencodable characters."""
+"""Name of a codec error handler that restores surrogates to their bytes and escapes other
+unencodable characters.
+"""
 
 
 def _as_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
     if not isinstance(error, UnicodeEncodeError):
         return codecs.lookup_error("surrogateescape")(error)
     found = b"".join(
-        bytes([ord(char) - 0xDC00]) if "\udc80" <= char <= "\udcff" else char.encode("ascii", "backslashreplace")
+        bytes([ord(char) - 0xDC00])
+        if "\udc80" <= char <= "\udcff"
+        else char.encode("ascii", "backslashreplace")
         for char in error.object[error.start : error.end]
     )
     return found, error.end
@@ -34,8 +39,9 @@ codecs.register_error(BYTES, _as_bytes)
 def for_os(text: str) -> str:
     """Convert a file name or environment value that came from another process so that the current locale can encode it.
 
-    In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are valid UTF-8, decoding a
-    message turns them into characters that the locale cannot encode. This function restores the surrogates.
+    In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are
+    valid UTF-8, decoding a message turns them into characters that the locale cannot encode. This
+    function restores the surrogates.
     """
     encoding = sys.getfilesystemencoding()
     try:

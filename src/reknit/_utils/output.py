@@ -1,7 +1,7 @@
 """All terminal output of the CLI. Data goes to stdout, and everything else goes to stderr.
 
-`Screen` displays a running job. Colors are used only on a terminal, and never if NO_COLOR is set. Output to a closed
-pipe or terminal is discarded, so that the command keeps running.
+`Screen` displays a running job. Colors are used only on a terminal, and never if NO_COLOR is set.
+Output to a closed pipe or terminal is discarded, so that the command keeps running.
 """
 
 from __future__ import annotations
@@ -30,7 +30,16 @@ _MAX_QUEUED_LINES = 100_000
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _WORDS: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
-    "yellow": ("warn", "warning", "degraded", "paused", "stopped", "interrupted", "unknown", "raised"),
+    "yellow": (
+        "warn",
+        "warning",
+        "degraded",
+        "paused",
+        "stopped",
+        "interrupted",
+        "unknown",
+        "raised",
+    ),
     "cyan": ("starting",),
     "red": ("fail", "failed", "critical"),
 }
@@ -90,7 +99,8 @@ def line(value: Any) -> None:
 
 def _json(value: Any, indent: int | None = None) -> str:
     text = json.dumps(plain(value), indent=indent, ensure_ascii=False, allow_nan=False)
-    # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the name recoverable.
+    # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the
+    # name recoverable.
     return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
@@ -150,14 +160,17 @@ def _redirect_to_null(stream: TextIO) -> None:
 
 
 class Screen:
-    """Displays the output of a run. On a terminal, lines scroll above a status line that holds the progress bar.
+    """Displays the output of a run.
 
-    A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the run. If more than
-    100,000 lines are queued, the oldest are dropped and counted.
+    On a terminal, lines scroll above a status line that holds the progress bar.
+
+    A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the
+    run. If more than 100,000 lines are queued, the oldest are dropped and counted.
     """
 
     def __init__(self) -> None:
-        # With `reknit run | tee`, another process writes to the terminal, and would corrupt the status line.
+        # With `reknit run | tee`, another process writes to the terminal, and would corrupt the
+        # status line.
         self._on_terminal = is_terminal(sys.stderr) and not _is_pipe(sys.stdout)
         self._waiting: collections.deque[tuple[TextIO, str]] = collections.deque()
         self._status = ""
@@ -199,7 +212,10 @@ class Screen:
         self._put(sys.stderr, paint(f"reknit: {text}", color, sys.stderr))
 
     def status(self, text: str) -> None:
-        """Set the text of the progress line at the bottom of the terminal. Has no effect if there is no terminal."""
+        """Set the text of the progress line at the bottom of the terminal.
+
+        Has no effect if there is no terminal.
+        """
         with self._changed:
             text = text if self.live else ""
             if text != self._status:
@@ -232,7 +248,13 @@ class Screen:
                 finished = self._closing and not self._waiting
             if dropped:
                 batch.append(
-                    (sys.stderr, f"reknit: dropped {dropped} lines because the output was blocked; see the log files")
+                    (
+                        sys.stderr,
+                        (
+                            f"reknit: dropped {dropped} lines because the output was blocked; see the "
+                            "log files"
+                        ),
+                    )
                 )
             self._show(batch, status)
             if finished:
@@ -246,7 +268,9 @@ class Screen:
             _write(stream, "".join(text + "\n" for _, text in lines))
         if status and status != self._shown:
             width = self.width
-            _write(sys.stderr, status if cell_len(status) <= width else set_cell_size(status, width))
+            _write(
+                sys.stderr, status if cell_len(status) <= width else set_cell_size(status, width)
+            )
         self._shown = status
 
 

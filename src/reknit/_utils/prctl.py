@@ -11,8 +11,9 @@ from collections.abc import Sequence
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
-# This script runs in the child and then execs the real program. A `preexec_fn` is unsafe in a process with threads. The
-# script checks its parent PID, because no signal is sent if the parent has already exited.
+# This script runs in the child and then execs the real program. A `preexec_fn` is unsafe in a
+# process with threads. The script checks its parent PID, because no signal is sent if the parent
+# has already exited.
 _WRAPPER_SCRIPT = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL, 0, 0, 0)
@@ -26,9 +27,12 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 
 def with_parent_death_signal(command: Sequence[str]) -> list[str]:
-    """Wrap a command so that it is killed when this process exits. `command[0]` must be an absolute path.
+    """Wrap a command so that it is killed when this process exits.
 
-    If SIGUSR1 or SIGUSR2 is blocked when the command starts, the program starts with that signal ignored instead.
+    `command[0]` must be an absolute path.
+
+    If SIGUSR1 or SIGUSR2 is blocked when the command starts, the program starts with that signal
+    ignored instead.
     """
     return [sys.executable, "-S", "-E", "-c", _WRAPPER_SCRIPT, str(os.getpid()), *command]
 

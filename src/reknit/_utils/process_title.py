@@ -1,6 +1,7 @@
 """Sets the process title that `ps` shows.
 
-Without titles, a node's processes are hard to distinguish, because forked processes share their parent's command line.
+Without titles, a node's processes are hard to distinguish, because forked processes share their
+parent's command line.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ _KEEP_ENVIRON = "SPT_NOENV"
 
 def set_title(title: str) -> None:
     """Set the process title, such as `reknit worker job/node-0 train.py`, if setproctitle is installed."""
-    # By default setproctitle overwrites /proc/PID/environ, which is needed to find a dead worker's children.
+    # By default setproctitle overwrites /proc/PID/environ, which is needed to find a dead worker's
+    # children.
     before = os.environ.get(_KEEP_ENVIRON)
     os.environ[_KEEP_ENVIRON] = "1"
     try:

@@ -9,8 +9,8 @@ import sys
 def import_nats_without_websockets() -> None:
     """Import nats-py without its optional WebSocket transport, which reknit does not use.
 
-    nats-py imports aiohttp if that is installed, as it is in most training environments. This takes much of a
-    service's startup time. aiohttp remains available to other packages, such as s3fs.
+    nats-py imports aiohttp if that is installed, as it is in most training environments. This takes
+    much of a service's startup time. aiohttp remains available to other packages, such as s3fs.
     """
     if "aiohttp" in sys.modules:
         return

@@ -27,13 +27,18 @@ def is_out_of_space(error: OSError) -> bool:
 
 
 def probe(directory: Path, size: int = _PROBE_BYTES) -> None:
-    """Raise `OSError` unless `size` bytes can be written to a directory. Its free space would not show a quota."""
+    """Raise `OSError` unless `size` bytes can be written to a directory.
+
+    Its free space would not show a quota.
+    """
     with tempfile.TemporaryFile(dir=directory) as file:
         file.write(os.urandom(size))
 
 
 class LogFile:
-    """A file that is appended to in the background. Data is dropped if it cannot be queued or written.
+    """A file that is appended to in the background.
+
+    Data is dropped if it cannot be queued or written.
 
     Args:
         path: The file. It is created with its directory at the first write.
@@ -42,7 +47,10 @@ class LogFile:
     """
 
     def __init__(
-        self, path: Path, max_bytes: int | None = None, on_error: Callable[[OSError], None] | None = None
+        self,
+        path: Path,
+        max_bytes: int | None = None,
+        on_error: Callable[[OSError], None] | None = None,
     ) -> None:
         self.path = path
         self._previous = path.with_name(f"{path.name}.1")
@@ -56,7 +64,10 @@ class LogFile:
         """Queue data for the file. This method never blocks or fails."""
         marked = data
         if self._dropped_bytes:
-            marked = b"\n[reknit] dropped %d bytes, because the file system was slow\n%s" % (self._dropped_bytes, data)
+            marked = b"\n[reknit] dropped %d bytes, because the file system was slow\n%s" % (
+                self._dropped_bytes,
+                data,
+            )
         if writer.offer(lambda: self._append(marked), len(marked)):
             self._dropped_bytes = 0
         else:
@@ -67,7 +78,10 @@ class LogFile:
         writer.submit(self._close)
 
     def delete(self) -> None:
-        """Delete the file and its rotated predecessor after the queued data. A later write creates it again."""
+        """Delete the file and its rotated predecessor after the queued data.
+
+        A later write creates it again.
+        """
         self.close()
         writer.submit(self._previous.unlink)
         writer.submit(self.path.unlink)
@@ -90,7 +104,9 @@ class LogFile:
     def _open(self) -> int:
         if self._descriptor is None:
             self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+            self._descriptor = os.open(
+                self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
+            )
             self._size = os.fstat(self._descriptor).st_size
         return self._descriptor
 

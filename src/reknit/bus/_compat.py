@@ -1,7 +1,8 @@
 """Wrappers for the private APIs of nats-py that reknit uses.
 
-pyproject.toml limits nats-py to the versions that this module was tested with. Before raising that limit, run
-tests/integration/bus/test_compat.py and tests/integration/security/test_broker.py, including its slow tests.
+pyproject.toml limits nats-py to the versions that this module was tested with. Before raising that
+limit, run tests/integration/bus/test_compat.py and tests/integration/security/test_broker.py,
+including its slow tests.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ class TlsClient(Client):
     """A client that creates a new TLS context for each connection attempt, and closes without a TLS shutdown.
 
     Args:
-        make_context: Returns the TLS context. Calling it on each attempt picks up rotated credentials.
+        make_context: Returns the TLS context. Calling it on each attempt picks up rotated
+            credentials.
     """
 
     def __init__(self, make_context: Callable[[], ssl.SSLContext]) -> None:
@@ -45,16 +47,20 @@ class TlsClient(Client):
 class _TlsTransport(TcpTransport):
     """A TLS transport for nats-py that closes the TCP socket without a TLS shutdown.
 
-    nats-py's transport waits 30 seconds for the TLS shutdown of an unresponsive broker, which delays reconnecting. It
-    also logs a warning whenever a broker closes the connection.
+    nats-py's transport waits 30 seconds for the TLS shutdown of an unresponsive broker, which
+    delays reconnecting. It also logs a warning whenever a broker closes the connection.
     """
 
     _tcp: asyncio.BaseTransport | None = None
 
-    async def connect_tls(self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int) -> None:
+    async def connect_tls(
+        self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int
+    ) -> None:
         assert self._io_writer is not None
         self._tcp = self._io_writer.transport
-        await self._io_writer.start_tls(ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout)
+        await self._io_writer.start_tls(
+            ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout
+        )
 
     def close(self) -> None:
         if self._tcp is not None:

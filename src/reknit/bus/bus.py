@@ -7,8 +7,9 @@ Example::
     bus.post(job, event)  # Publishes in the background, and retries during broker outages.
     await bus.follow(callback, job=job)  # Delivers stored events, then new ones, in order.
 
-docs/architecture.md describes the design. The main parts are `connection` (core NATS), `event_log` (the JetStream
-stream), `envelope` (event encoding), `follow` (subscribing to events) and `outbox` (publishing in the background).
+docs/architecture.md describes the design. The main parts are `connection` (core NATS), `event_log`
+(the JetStream stream), `envelope` (event encoding), `follow` (subscribing to events) and `outbox`
+(publishing in the background).
 """
 
 from __future__ import annotations
@@ -24,7 +25,14 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reknit._utils import log, msgpack_codec
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, UsageError, WireError
+from reknit._utils.errors import (
+    ControlPlaneUnreachable,
+    LogReplaced,
+    ReknitError,
+    StaleWorld,
+    UsageError,
+    WireError,
+)
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AREAS,
@@ -36,7 +44,14 @@ from reknit.events import (
     WorkerHeartbeat,
     kind_of,
 )
-from reknit.events.subjects import LEDGER_KIND, ROOT, heartbeat_subject, job_and_area, narrow, valid_name
+from reknit.events.subjects import (
+    LEDGER_KIND,
+    ROOT,
+    heartbeat_subject,
+    job_and_area,
+    narrow,
+    valid_name,
+)
 
 from .backlog import Backlog
 from .connection import Connection, Listener, RequestError
@@ -62,24 +77,29 @@ _log = log.get("bus")
 class Bus:
     """An asyncio NATS client that publishes and receives a job's events, heartbeats and service requests.
 
-    This class is not thread-safe. Use it only on the event loop that connected it, or use `BusThread`.
+    This class is not thread-safe. Use it only on the event loop that connected it, or use
+    `BusThread`.
     """
 
     def __init__(self, connection: Connection, endpoint: Endpoint, source: str) -> None:
         self.source = source  # Publisher name that is attached to every event.
-        self.unreadable: Counter[str] = Counter()  # Number of skipped undecodable messages, by subject.
+        # Number of skipped undecodable messages, by subject.
+        self.unreadable: Counter[str] = Counter()
         self._connection = connection
         self.endpoint = endpoint
         self._event_log = EventLog(connection, replicas=endpoint.replicas)
         self._ledger = EventLog(connection, LEDGER, replicas=endpoint.replicas)
-        self._ledger.reads = self._event_log.reads  # The election of either leader interrupts all reads.
+        # The election of either leader interrupts all reads.
+        self._ledger.reads = self._event_log.reads
         self._outbox = Outbox(self._append)
         self._follows: set[LogSubscription] = set()
         self._advisories = ServerAdvisories(connection)
         self._request_server = RequestServer(connection)
-        self.micro = ServiceDiscovery(connection, self._request_server)  # Responds to NATS service discovery requests.
+        # Responds to NATS service discovery requests.
+        self.micro = ServiceDiscovery(connection, self._request_server)
         self._checking: asyncio.Task[None] | None = None
-        # Called when the broker has a new event log. Subscriptions then deliver that log from its beginning.
+        # Called when the broker has a new event log. Subscriptions then deliver that log from its
+        # beginning.
         self.on_new_log = self._event_log.on_replaced
         self.on_new_log.append(self._restart_subscriptions)
         self.on_disconnect = connection.on_lost  # Called when the connection to the broker breaks.
@@ -96,7 +116,12 @@ class Bus:
         deadline = time.monotonic() + timeout
         login = KeyLogin(endpoint) if endpoint.key else None
         connection = await Connection.open(
-            endpoint.url, endpoint.user, endpoint.password, name=source, timeout=timeout, login=login
+            endpoint.url,
+            endpoint.user,
+            endpoint.password,
+            name=source,
+            timeout=timeout,
+            login=login,
         )
         bus = cls(connection, endpoint, source)
         try:
@@ -109,7 +134,8 @@ class Bus:
 
     async def _ensure_streams(self, deadline: float) -> None:
         await self._event_log.ensure(deadline)
-        if not is_restricted(self._connection):  # Restricted clients rely on a service to create the stream.
+        # Restricted clients rely on a service to create the stream.
+        if not is_restricted(self._connection):
             await self._ledger.ensure(deadline)
 
     @property
@@ -126,8 +152,9 @@ class Bus:
     def dropped(self) -> dict[str, int]:
         """The number of messages that this client has dropped.
 
-        Outgoing events are counted by cause (`full`, `forbidden` or `refused`), and incoming messages by NATS subject.
-        Dropped incoming events are later read from the event log, so their counts only indicate a slow subscriber.
+        Outgoing events are counted by cause (`full`, `forbidden` or `refused`), and incoming
+        messages by NATS subject. Dropped incoming events are later read from the event log, so
+        their counts only indicate a slow subscriber.
         """
         return dict(self._outbox.dropped + self._connection.dropped)
 
@@ -138,7 +165,10 @@ class Bus:
 
     @property
     def event_log_id(self) -> str:
-        """The incarnation of the event log. It differs between brokers, and changes if a broker loses its store."""
+        """The incarnation of the event log.
+
+        It differs between brokers, and changes if a broker loses its store.
+        """
         return self._event_log.name
 
     async def measure(self, deadline: float = 5.0) -> None:
@@ -151,7 +181,10 @@ class Bus:
         return len(self._outbox)
 
     async def close(self) -> None:
-        """Close the broker connection immediately. Call `flush` first, or events that are still queued are lost."""
+        """Close the broker connection immediately.
+
+        Call `flush` first, or events that are still queued are lost.
+        """
         for follow in list(self._follows):
             await follow.stop()
         self._follows.clear()
@@ -177,24 +210,28 @@ class Bus:
     ) -> int:
         """Append an event to the event log and return its sequence number.
 
-        The event is resent with the same ID until the broker acknowledges it, and is stored only once.
+        The event is resent with the same ID until the broker acknowledges it, and is stored only
+        once.
 
         Args:
             job: Name of the job.
             event: The event to publish.
-            id: Deduplication ID. Of the events with the same job, type and ID within two minutes, only the first is
-                stored, even if the publishers differ. Default: a random ID.
-            expect_last: For compare-and-set, the expected sequence number of the job's latest event of this type, or 0
-                if there should be none.
+            id: Deduplication ID. Of the events with the same job, type and ID within two minutes,
+                only the first is stored, even if the publishers differ. Default: a random ID.
+            expect_last: For compare-and-set, the expected sequence number of the job's latest event
+                of this type, or 0 if there should be none.
             trace: The W3C `traceparent` to attach.
             deadline: Timeout in seconds.
 
         Raises:
             StaleWorld: If the latest event does not match `expect_last`.
-            LogReplaced: If the broker no longer has the event log that this client knew at the time of the call.
-            ControlPlaneUnreachable: If the timeout expires. The event may or may not have been stored.
+            LogReplaced: If the broker no longer has the event log that this client knew at the time
+                of the call.
+            ControlPlaneUnreachable: If the timeout expires. The event may or may not have been
+                stored.
             Unauthorized: If the credentials do not permit publishing this event.
-            ReknitError: If the broker rejects the event permanently, for example because it is too large.
+            ReknitError: If the broker rejects the event permanently, for example because it is too
+                large.
         """
         message = encode_event(job, event, source=self.source, id=id, trace=trace)
         until = time.monotonic() + deadline
@@ -207,13 +244,21 @@ class Bus:
                 if not expect_last or self.event_log_id != event_log:
                     raise
 
-    async def _append(self, message: OutboxMessage, expect_last: int | None = None, deadline: float = math.inf) -> int:
+    async def _append(
+        self, message: OutboxMessage, expect_last: int | None = None, deadline: float = math.inf
+    ) -> int:
         stream = self._stream_of(message.subject)
         headers = message.headers
         if stream is self._ledger:
             await self._event_log.confirm(deadline)
-            headers = {**headers, LOG_NAME: self._event_log.name, LOG_SEQUENCE: str(self._event_log.latest)}
-        return await stream.append(message.subject, message.data, headers, expect_last=expect_last, deadline=deadline)
+            headers = {
+                **headers,
+                LOG_NAME: self._event_log.name,
+                LOG_SEQUENCE: str(self._event_log.latest),
+            }
+        return await stream.append(
+            message.subject, message.data, headers, expect_last=expect_last, deadline=deadline
+        )
 
     def _stream_of(self, subject: str) -> EventLog:
         return self._ledger if subject.endswith(LEDGER_KIND) else self._event_log
@@ -221,11 +266,14 @@ class Bus:
     async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int:
         """Return the expected sequence number for retrying a compare-and-set that only skipped messages have blocked.
 
-        Subscribers skip undecodable messages, so one of them would block every later compare-and-set. If all messages
-        on `subject` after sequence number `after` are undecodable, the result is the latest one's number, or else 0.
+        Subscribers skip undecodable messages, so one of them would block every later
+        compare-and-set. If all messages on `subject` after sequence number `after` are undecodable,
+        the result is the latest one's number, or else 0.
         """
         latest = 0
-        while (stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)) is not None:
+        while (
+            stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)
+        ) is not None:
             if _is_decodable(stored):
                 return 0
             latest = stored.seq
@@ -241,33 +289,46 @@ class Bus:
     ) -> None:
         """Queue an event for publishing in the background.
 
-        Queued events are stored once and in order. They survive broker outages, but not the exit of this process.
+        Queued events are stored once and in order. They survive broker outages, but not the exit of
+        this process.
         """
         self._outbox.put(encode_event(job, event, source=self.source, id=id, trace=trace))
 
     def discard_unsent(self) -> None:
-        """Discard the events that `post` has queued. They would otherwise be published to a new event log too."""
+        """Discard the events that `post` has queued.
+
+        They would otherwise be published to a new event log too.
+        """
         self._outbox.clear()
 
     async def flush(self, timeout: float) -> bool:
-        """Wait until all queued events are stored. Return False if that takes longer than `timeout` seconds."""
+        """Wait until all queued events are stored.
+
+        Return False if that takes longer than `timeout` seconds.
+        """
         return await self._outbox.flush(timeout)
 
     async def send_heartbeat(self, job: str, heartbeat: Heartbeat) -> None:
-        """Send a heartbeat. While the client is disconnected, heartbeats are dropped because they would be stale."""
+        """Send a heartbeat.
+
+        While the client is disconnected, heartbeats are dropped because they would be stale.
+        """
         if not self.connected:
             return
         member = _member(heartbeat)
         try:
             await self._connection.publish(
-                heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")), msgpack_codec.encode(heartbeat)
+                heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")),
+                msgpack_codec.encode(heartbeat),
             )
         except RequestError as error:
             _log.debug("failed to send heartbeat", reason=str(error))
 
     # Deleting events
 
-    async def delete_events(self, job: str, through: int, event_log: str, deadline: float = 60.0) -> None:
+    async def delete_events(
+        self, job: str, through: int, event_log: str, deadline: float = 60.0
+    ) -> None:
         """Delete a job's events up to a sequence number in a given incarnation of the event log."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.>"
         await self._event_log.purge(subject, through, event_log, time.monotonic() + deadline)
@@ -294,12 +355,16 @@ class Bus:
         Each event is delivered once and in order, across reconnects and broker restarts.
 
         Args:
-            callback: Called on the event loop for each event, and must not block. Its exceptions are logged.
+            callback: Called on the event loop for each event, and must not block. Its exceptions
+                are logged.
             job: Name of the job, or `*` for all jobs.
-            areas: Event categories from `events.AREAS`, or single event types such as `worker.failed`. None selects all
-                categories except `results`, whose events are large.
-            from_seq: Sequence number to start from. 0 delivers only new events. Only 1 delivers stored ledger records.
-            abridged: Whether to omit old ledger records, old periodic events and the settled attempts of restart mode.
+            areas: Event categories from `events.AREAS`, or single event types such as
+                `worker.failed`. None selects all categories except `results`, whose events are
+                large.
+            from_seq: Sequence number to start from. 0 delivers only new events. Only 1 delivers
+                stored ledger records.
+            abridged: Whether to omit old ledger records, old periodic events and the settled
+                attempts of restart mode.
             deadline: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
         """
         filters = self._filters(job, areas)
@@ -310,7 +375,12 @@ class Bus:
                 try:
                     callback(received)
                 except Exception as error:  # noqa: BLE001 - a failing callback must not block later events
-                    _log.error("event callback failed", subject=stored.subject, seq=stored.seq, exc_info=error)
+                    _log.error(
+                        "event callback failed",
+                        subject=stored.subject,
+                        seq=stored.seq,
+                        exc_info=error,
+                    )
 
         has_records = bool(narrow(filters, [LEDGER_KIND]))
         until = time.monotonic() + deadline if from_seq == 0 else math.inf
@@ -318,17 +388,22 @@ class Bus:
         if from_seq != 1:
             await backlog.find_end()
         elif has_records or abridged:
-            with contextlib.suppress(LogReplaced):  # The subscription then delivers the new log from its beginning.
+            # The subscription then delivers the new log from its beginning.
+            with contextlib.suppress(LogReplaced):
                 await backlog.read(sink, abridged=abridged)
         follow: LogSubscription
         if has_records:
-            follow = MergedSubscription(self._connection, self._event_log, self._ledger, filters, sink)
+            follow = MergedSubscription(
+                self._connection, self._event_log, self._ledger, filters, sink
+            )
         else:
             follow = LogSubscription(self._connection, self._event_log, filters, sink)
         follow.is_abridged = backlog.is_abridged
         self._follows.add(follow)
         try:
-            await follow.start(from_seq if from_seq > 1 else backlog.log_end.next_in(self._event_log))
+            await follow.start(
+                from_seq if from_seq > 1 else backlog.log_end.next_in(self._event_log)
+            )
             if isinstance(follow, MergedSubscription):
                 await follow.records.start(backlog.ledger_end.next_in(self._ledger))
         except BaseException:
@@ -369,7 +444,9 @@ class Bus:
             if received is not None:
                 sink(received)
 
-        backlog = Backlog(self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + deadline)
+        backlog = Backlog(
+            self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + deadline
+        )
         await backlog.read(take, abridged=abridged)
         return backlog.is_abridged
 
@@ -378,7 +455,8 @@ class Bus:
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
         stored = await self._stream_of(subject).last(subject, time.monotonic() + deadline)
         found = [self._received(stored) if stored is not None else None]
-        if stored is not None and found[0] is None:  # Look for a valid event before the undecodable one.
+        # Look for a valid event before the undecodable one.
+        if stored is not None and found[0] is None:
             await self._stream_of(subject).read(
                 [subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline
             )
@@ -387,10 +465,12 @@ class Bus:
     async def subscribe_heartbeats(
         self, callback: Callable[[str, AnyHeartbeat], None], *, job: str = "*", member: str = "*"
     ) -> Listener:
-        """Subscribe to the heartbeats of workers and nodes. The callback receives the job name and the heartbeat.
+        """Subscribe to the heartbeats of workers and nodes.
 
-        A process that runs on every node must set `member` to a worker or node name, or traffic grows quadratically
-        with the number of nodes.
+        The callback receives the job name and the heartbeat.
+
+        A process that runs on every node must set `member` to a worker or node name, or traffic
+        grows quadratically with the number of nodes.
         """
 
         def on_message(message: Msg) -> None:
@@ -412,7 +492,8 @@ class Bus:
         """Register a callback that receives the ID and name of each client that disconnects from the NATS broker.
 
         Returns:
-            False if disconnects cannot be reported, because the NATS system account is missing or inaccessible.
+            False if disconnects cannot be reported, because the NATS system account is missing or
+            inaccessible.
         """
         return await self._advisories.disconnects(self.endpoint, self.source, callback)
 
@@ -428,7 +509,9 @@ class Bus:
 
     def _filters(self, job: str, areas: Sequence[str] | None) -> list[str]:
         if areas is not None and not areas:
-            raise UsageError("the list of event areas is empty", hint="pass None to select all areas")
+            raise UsageError(
+                "the list of event areas is empty", hint="pass None to select all areas"
+            )
         for area in areas or ():
             if area not in _SELECTORS:
                 known = ", ".join(name for name in AREAS if name != "heartbeat")
@@ -446,18 +529,30 @@ class Bus:
         self.unreadable[subject] += 1
         count = self.unreadable[subject]
         if count == 1 or count % 1000 == 0:
-            _log.warning("skipped an undecodable message", subject=subject, count=count, reason=str(error), **where)
+            _log.warning(
+                "skipped an undecodable message",
+                subject=subject,
+                count=count,
+                reason=str(error),
+                **where,
+            )
 
     # Request-reply
 
-    async def serve(self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Handle requests to an endpoint of a service. Each request goes to only one instance of the service.
+    async def serve(
+        self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]
+    ) -> None:
+        """Handle requests to an endpoint of a service.
+
+        Each request goes to only one instance of the service.
 
         If `handler` raises, the requester receives the error message.
         """
         await self._request_server.serve(service, operation, handler)
 
-    async def request(self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0) -> bytes:
+    async def request(
+        self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0
+    ) -> bytes:
         """Send a request to a service and return the reply, retrying until `timeout` if the service is not running.
 
         Raises:
@@ -465,7 +560,9 @@ class Bus:
         """
         return await request(self._connection, service, operation, payload, timeout)
 
-    async def ask(self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0) -> bytes | None:
+    async def ask(
+        self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0
+    ) -> bytes | None:
         """Send a request to a service without retrying, and return the reply, or None if the service is not running."""
         return await request_once(self._connection, service, operation, payload, timeout)
 
@@ -506,7 +603,11 @@ def _is_decodable(stored: StoredMessage) -> bool:
 
 def _member(heartbeat: Heartbeat) -> str:
     match heartbeat:
-        case WorkerHeartbeat(worker=member) | NodeHeartbeat(node=member) | ServerHeartbeat(server=member):
+        case (
+            WorkerHeartbeat(worker=member)
+            | NodeHeartbeat(node=member)
+            | ServerHeartbeat(server=member)
+        ):
             return member
     return ""
 

@@ -8,8 +8,9 @@ Example::
     latest = bus.call(lambda bus: bus.last(job, WorldChanged))  # Any other `Bus` method.
     bus.close(flush_seconds=2.0)
 
-All methods are thread-safe, but blocking methods must not be called from callbacks, which run on the bus thread. Create
-the object after forking, because threads and connections do not survive a fork.
+All methods are thread-safe, but blocking methods must not be called from callbacks, which run on
+the bus thread. Create the object after forking, because threads and connections do not survive a
+fork.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from reknit.events import Event, Heartbeat
 from .bus import Bus, Received
 from .follow import LogSubscription
 
-_MARGIN = 5.0  # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
+# Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
+_MARGIN = 5.0
 _log = log.get("bus")
 T = TypeVar("T")
 
@@ -58,7 +60,9 @@ class BusThread:
         self._thread.start()
         ready.wait()
         try:
-            self._bus = self._wait(Bus.connect(self._endpoint, source=self.source, timeout=timeout), timeout)
+            self._bus = self._wait(
+                Bus.connect(self._endpoint, source=self.source, timeout=timeout), timeout
+            )
         except BaseException:
             self._stop_thread()
             raise
@@ -70,7 +74,10 @@ class BusThread:
 
     @property
     def event_log_id(self) -> str:
-        """The `Bus.event_log_id` of the latest connection. It remains available while the broker is unreachable."""
+        """The `Bus.event_log_id` of the latest connection.
+
+        It remains available while the broker is unreachable.
+        """
         return self._bus.event_log_id if self._bus is not None else ""
 
     @property
@@ -81,7 +88,10 @@ class BusThread:
     # Non-blocking methods
 
     def post(self, job: str, event: Event, *, id: str | None = None, trace: str = "") -> None:  # noqa: A002
-        """Queue an event for publishing in the background. Events from the same thread keep their order."""
+        """Queue an event for publishing in the background.
+
+        Events from the same thread keep their order.
+        """
         self._call_soon(lambda bus: bus.post(job, event, id=id, trace=trace))
 
     def send_heartbeat(self, job: str, heartbeat: Heartbeat) -> None:
@@ -121,9 +131,14 @@ class BusThread:
         trace: str = "",
         deadline: float = 10.0,
     ) -> int:
-        """Append an event to the event log and return its sequence number. See `Bus.publish` for details."""
+        """Append an event to the event log and return its sequence number.
+
+        See `Bus.publish` for details.
+        """
         return self.call(
-            lambda bus: bus.publish(job, event, id=id, expect_last=expect_last, trace=trace, deadline=deadline),
+            lambda bus: bus.publish(
+                job, event, id=id, expect_last=expect_last, trace=trace, deadline=deadline
+            ),
             timeout=deadline,
         )
 
@@ -141,11 +156,13 @@ class BusThread:
         """
         return self.call(lambda bus: bus.follow(callback, job=job, areas=areas, from_seq=from_seq))
 
-    def call(self, make: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None) -> T:
+    def call(
+        self, make: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None
+    ) -> T:
         """Run the coroutine `make(bus)` on the NATS client's background thread, and return its result.
 
-        Exceptions are propagated to the caller. The call waits for `timeout` seconds plus a small margin, or
-        indefinitely if `timeout` is None.
+        Exceptions are propagated to the caller. The call waits for `timeout` seconds plus a small
+        margin, or indefinitely if `timeout` is None.
         """
         if self._bus is None:
             raise ControlPlaneUnreachable("the bus thread is not running")
@@ -157,7 +174,8 @@ class BusThread:
         Returns:
             True if the broker has stored all queued events.
         """
-        bus, self._bus = self._bus, None
+        bus = self._bus
+        self._bus = None
         if bus is None:
             self._stop_thread()
             return True
@@ -191,7 +209,8 @@ class BusThread:
         if loop is None or threading.current_thread() is self._thread:
             coroutine.close()
             raise ReknitError(
-                "blocking BusThread methods cannot be called from the bus thread; use a non-blocking method"
+                "blocking BusThread methods cannot be called from the bus thread; use a "
+                "non-blocking method"
             )
         try:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
@@ -204,18 +223,23 @@ class BusThread:
             raise ControlPlaneUnreachable("the bus thread has stopped") from None
         except concurrent.futures.TimeoutError:
             future.cancel()
-            raise ControlPlaneUnreachable(f"the bus thread did not respond within {timeout} s") from None
+            raise ControlPlaneUnreachable(
+                f"the bus thread did not respond within {timeout} s"
+            ) from None
 
     def _call_soon(self, call: Callable[[Bus], object]) -> None:
-        loop, bus = self._loop, self._bus
+        loop = self._loop
+        bus = self._bus
         if loop is None or bus is None:
             _log.debug("ignored a call because the bus thread is not running")
             return
-        with contextlib.suppress(RuntimeError):  # The event loop is closed because the process is exiting.
+        # The event loop is closed because the process is exiting.
+        with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(call, bus)
 
     def _stop_thread(self) -> None:
-        loop, thread = self._loop, self._thread
+        loop = self._loop
+        thread = self._thread
         if loop is not None and thread is not None and thread.is_alive():
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(loop.stop)

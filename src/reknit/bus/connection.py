@@ -1,12 +1,15 @@
 """A NATS connection that reconnects indefinitely and reports failures promptly.
 
-Open it with `Connection.open`, then use `request`, `publish` and `subscribe`. It adds the following to nats-py:
+Open it with `Connection.open`, then use `request`, `publish` and `subscribe`. It adds the following
+to nats-py:
 
-* A pending request fails immediately when the connection breaks or the broker denies its subject. nats-py waits for
-  the timeout in both cases.
+* A pending request fails immediately when the connection breaks or the broker denies its subject.
+  nats-py waits for the timeout in both cases.
 * `subscribe` raises if the broker denies the subject. nats-py only calls an error callback.
-* The first connection attempt has a timeout and reports why it failed. Rejected credentials are not retried.
-* After some errors nats-py closes its client permanently. This module creates a new client and subscribes again.
+* The first connection attempt has a timeout and reports why it failed. Rejected credentials are not
+  retried.
+* After some errors nats-py closes its client permanently. This module creates a new client and
+  subscribes again.
 * Messages that a slow subscriber dropped are counted by subject, and the subscriber is notified.
 """
 
@@ -43,7 +46,8 @@ CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
 _RECONNECT_STALL_TIMEOUT = (
-    15.0  # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
+    # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
+    15.0
 )
 _DENIED = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
@@ -53,8 +57,8 @@ _log = log.get("bus")
 class RequestError(ControlPlaneUnreachable):
     """Raised when a NATS request receives no reply.
 
-    The `why` attribute gives the cause: `"lost"` for a disconnect, `"late"` for a timeout, or `"nobody"` if no
-    responder is subscribed.
+    The `why` attribute gives the cause: `"lost"` for a disconnect, `"late"` for a timeout, or
+    `"nobody"` if no responder is subscribed.
     """
 
     def __init__(self, message: str, why: Literal["lost", "late", "nobody"]) -> None:
@@ -67,14 +71,20 @@ class Forbidden(Unauthorized):
 
 
 class Connection:
-    """A NATS connection that reconnects automatically. Use it only on the event loop that opened it."""
+    """A NATS connection that reconnects automatically.
 
-    def __init__(self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None) -> None:
+    Use it only on the event loop that opened it.
+    """
+
+    def __init__(
+        self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None
+    ) -> None:
         self.url = shown(url)
         self.name = name
         self.dropped: Counter[str] = Counter()  # Messages dropped by slow subscribers, by subject.
         self.on_lost: list[Callable[[], None]] = []  # Called when the connection is lost.
-        self.on_reconnect: list[Callable[[], None]] = []  # Called after reconnecting and resubscribing.
+        # Called after reconnecting and resubscribing.
+        self.on_reconnect: list[Callable[[], None]] = []
         self._urls = [part.strip() for part in url.split(",")]
         self._user = user
         self._password = password
@@ -96,12 +106,24 @@ class Connection:
 
     @classmethod
     async def open(
-        cls, url: str, user: str, password: str, *, name: str, timeout: float, login: KeyLogin | None = None
+        cls,
+        url: str,
+        user: str,
+        password: str,
+        *,
+        name: str,
+        timeout: float,
+        login: KeyLogin | None = None,
     ) -> Connection:
-        """Connect to the broker within `timeout` seconds. Rejected credentials raise `Unauthorized` immediately."""
+        """Connect to the broker within `timeout` seconds.
+
+        Rejected credentials raise `Unauthorized` immediately.
+        """
         connection = cls(url, user, password, name, login)
         inbox = connection._inbox
-        connection._listeners.add(Listener(inbox.subject, inbox.take, connection._listeners.discard, bounded=False))
+        connection._listeners.add(
+            Listener(inbox.subject, inbox.take, connection._listeners.discard, bounded=False)
+        )
         try:
             await connection._connect(timeout)
         except BaseException:
@@ -119,7 +141,9 @@ class Connection:
             await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             if self._refused.done():
                 reason, hint = self._refused.result()
-                raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}", hint=hint)
+                raise Unauthorized(
+                    f"the broker at {self.url} rejected the credentials: {reason}", hint=hint
+                )
             if not connecting.done():
                 raise self._unreachable(f"no response within {timeout:g} s")
             connecting.result()
@@ -206,11 +230,16 @@ class Connection:
     @property
     def version(self) -> tuple[int, ...]:
         """The connected broker's version as a tuple of up to three integers."""
-        return tuple(int(part) for part in re.findall(r"\d+", str(self._server.get("version", "")))[:3])
+        return tuple(
+            int(part) for part in re.findall(r"\d+", str(self._server.get("version", "")))[:3]
+        )
 
     @property
     def stores(self) -> bool:
-        """Whether the connected broker has JetStream enabled. Other brokers in its cluster may differ."""
+        """Whether the connected broker has JetStream enabled.
+
+        Other brokers in its cluster may differ.
+        """
         return bool(self._server.get("jetstream"))
 
     @property
@@ -218,7 +247,10 @@ class Connection:
         return server_info(self._client)
 
     async def wait_connected(self, deadline: float) -> None:
-        """Wait until the client is connected. Raise if the monotonic `deadline` passes or the login is rejected."""
+        """Wait until the client is connected.
+
+        Raise if the monotonic `deadline` passes or the login is rejected.
+        """
         while not self.connected:
             if self._closing:
                 raise self._unreachable("the connection was closed")
@@ -231,7 +263,8 @@ class Connection:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._up.wait(), min(left, 0.25))
             if self._up.is_set() and not self._client.is_connected:
-                await asyncio.sleep(0.005)  # nats-py has seen the disconnect, and its callback is about to run.
+                # nats-py has seen the disconnect, and its callback is about to run.
+                await asyncio.sleep(0.005)
 
     # Messaging
 
@@ -240,7 +273,12 @@ class Connection:
         return f"{self.login.inbox if self.login else '_INBOX'}.{secrets.token_hex(11)}"
 
     async def request(
-        self, subject: str, payload: bytes = b"", *, headers: dict[str, str] | None = None, timeout: float = 2.0
+        self,
+        subject: str,
+        payload: bytes = b"",
+        *,
+        headers: dict[str, str] | None = None,
+        timeout: float = 2.0,
     ) -> Msg:
         """Send a NATS request and return the first reply.
 
@@ -262,30 +300,49 @@ class Connection:
         return response
 
     async def publish(
-        self, subject: str, payload: bytes = b"", *, reply: str = "", headers: dict[str, str] | None = None
+        self,
+        subject: str,
+        payload: bytes = b"",
+        *,
+        reply: str = "",
+        headers: dict[str, str] | None = None,
     ) -> None:
         """Publish a message without waiting for an acknowledgment."""
         try:
             # Copy the headers, because nats-py may modify them.
-            await self._client.publish(subject, payload, reply=reply, headers=dict(headers) if headers else None)
+            await self._client.publish(
+                subject, payload, reply=reply, headers=dict(headers) if headers else None
+            )
         except nats.errors.MaxPayloadError as error:
             limit = self._client.max_payload
             raise ReknitError(
-                f"a message of {len(payload)} bytes on {subject} exceeds the broker's limit of {limit} bytes"
+                f"a message of {len(payload)} bytes on {subject} exceeds the broker's limit of "
+                f"{limit} bytes"
             ) from error
         except nats.errors.Error as error:
             raise RequestError(f"the connection to {self.url} is down: {error}", "lost") from error
 
     async def subscribe(
-        self, subject: str, callback: Callable[[Msg], None], *, queue: str = "", bounded: bool = True
+        self,
+        subject: str,
+        callback: Callable[[Msg], None],
+        *,
+        queue: str = "",
+        bounded: bool = True,
     ) -> Listener:
-        """Call `callback` for each message on a subject, in order. The subscription survives reconnects."""
-        listener = Listener(subject, callback, self._listeners.discard, queue=queue, bounded=bounded)
+        """Call `callback` for each message on a subject, in order.
+
+        The subscription survives reconnects.
+        """
+        listener = Listener(
+            subject, callback, self._listeners.discard, queue=queue, bounded=bounded
+        )
         self._listeners.add(listener)
         try:
             await listener.begin(self._client)
             if self.connected:
-                await self.round_trip(2.0)  # Afterward, the broker has accepted or denied the subscription.
+                # Afterward, the broker has accepted or denied the subscription.
+                await self.round_trip(2.0)
         except (RequestError, nats.errors.Error):
             pass  # The connection broke. nats-py or `_recreate_client` will resubscribe.
         except asyncio.CancelledError:
@@ -338,7 +395,10 @@ class Connection:
         for listener in self._listeners:
             if listener.is_served_by(subscription):
                 if self.dropped[subscription.subject] == 1:
-                    _log.warning("dropped messages because the subscriber is too slow", subject=listener.subject)
+                    _log.warning(
+                        "dropped messages because the subscriber is too slow",
+                        subject=listener.subject,
+                    )
                 if listener.on_drop:
                     listener.on_drop()
 
@@ -369,14 +429,20 @@ class Connection:
         """Monitor a broken connection, and replace the nats-py client if it stops trying to reconnect."""
         while not self._up.is_set() and not self._closing:
             await asyncio.sleep(1.0)
-            if not self._up.is_set() and time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT:
+            if (
+                not self._up.is_set()
+                and time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT
+            ):
                 await self._recreate_client("the client library stopped reconnecting")
                 return
 
     async def _recreate_client(self, why: str) -> None:
-        _log.warning("reconnecting with a new NATS client", url=self.url, reason=why, error=self._last_error)
+        _log.warning(
+            "reconnecting with a new NATS client", url=self.url, reason=why, error=self._last_error
+        )
         self._last_attempt = time.monotonic()
-        old, self._client = self._client, self._new_client()
+        old = self._client
+        self._client = self._new_client()
         await _close_client(old)
         pause = RECONNECT_WAIT
         while not self._closing:
@@ -412,9 +478,9 @@ async def _close_client(client: Client) -> None:
 class Listener:
     """A subscription that survives reconnects, created by `Connection.subscribe`.
 
-    The callback runs for each message in order, and its exceptions are logged. Subscriptions with the same `queue` form
-    a queue group, in which only one of them receives each message. A `bounded` subscription drops messages when too
-    many are pending.
+    The callback runs for each message in order, and its exceptions are logged. Subscriptions with
+    the same `queue` form a queue group, in which only one of them receives each message. A
+    `bounded` subscription drops messages when too many are pending.
     """
 
     def __init__(
@@ -435,7 +501,10 @@ class Listener:
         self._subscription: Subscription | None = None
 
     async def begin(self, client: Client) -> None:
-        """Activate this subscription on a nats-py client. This is repeated whenever the client is replaced."""
+        """Activate this subscription on a nats-py client.
+
+        This is repeated whenever the client is replaced.
+        """
         self._subscription = await client.subscribe(
             self.subject,
             queue=self._queue,
@@ -456,7 +525,8 @@ class Listener:
     async def stop(self) -> None:
         """Cancel the NATS subscription. Its callback receives no further messages."""
         self._forget(self)
-        subscription, self._subscription = self._subscription, None
+        subscription = self._subscription
+        self._subscription = None
         if subscription is not None:
             with contextlib.suppress(nats.errors.Error):  # The connection is already closed.
                 await subscription.unsubscribe()
@@ -467,7 +537,8 @@ class Listener:
         try:
             self._callback(message)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - must not end the subscription
-            # A synchronous callback cannot be cancelled, so a CancelledError here was raised by the callback itself.
+            # A synchronous callback cannot be cancelled, so a CancelledError here was raised by the
+            # callback itself.
             _log.error("subscription callback failed", subject=message.subject, exc_info=error)
 
 
@@ -485,7 +556,8 @@ class Inbox:
 
         `about` is the subject to which the request is sent.
         """
-        token = secrets.token_hex(8)  # Random, so that a responder cannot forge replies to other requests.
+        # Random, so that a responder cannot forge replies to other requests.
+        token = secrets.token_hex(8)
         future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
         self._open[token] = (about.lower(), future)
         try:
@@ -493,7 +565,8 @@ class Inbox:
         finally:
             del self._open[token]
             if future.done() and not future.cancelled():
-                future.exception()  # Mark the exception as retrieved, in case the request was cancelled.
+                # Mark the exception as retrieved, in case the request was cancelled.
+                future.exception()
 
     def take(self, message: Msg) -> None:
         """Deliver a NATS reply to the request that is waiting for it. Late replies are ignored."""
@@ -517,7 +590,9 @@ def shown(url: str) -> str:
     for part in url.split(","):
         found = urlsplit(part.strip())
         parts.append(
-            part.strip().replace(f"{found.netloc.rpartition('@')[0]}@", "") if "@" in found.netloc else part.strip()
+            part.strip().replace(f"{found.netloc.rpartition('@')[0]}@", "")
+            if "@" in found.netloc
+            else part.strip()
         )
     return ",".join(parts)
 
@@ -530,8 +605,8 @@ def connection_id(server: str, number: int) -> int:
 def choose(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
     """Return the NATS server to reconnect to, and the delay in seconds before the attempt.
 
-    The server with the fewest failed attempts is selected. The delay is randomized, so that clients do not all
-    reconnect at once.
+    The server with the fewest failed attempts is selected. The delay is randomized, so that clients
+    do not all reconnect at once.
     """
     server = min(servers, key=lambda s: s.reconnects)
     wait = RECONNECT_WAIT * min(1.0 + server.reconnects / 20, 5.0)

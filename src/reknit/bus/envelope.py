@@ -22,23 +22,28 @@ class Received:
 
     event: Event
     job: str  # Name of the job that the event belongs to.
-    seq: int  # Sequence number among the events of all jobs. The records of the sample ledger are numbered separately.
+    # Sequence number among the events of all jobs. The records of the sample ledger are numbered
+    # separately.
+    seq: int
     id: str  # Event ID, unique among the job's events of this type.
     source: str  # Name of the publisher.
     time: float  # Unix time of publication on the publisher's clock. For display only.
     trace: str  # The W3C `traceparent` of the event, or empty.
-    # Unix time at which the broker stored the event, on the broker's clock. All readers see the same value.
+    # Unix time at which the broker stored the event, on the broker's clock. All readers see the
+    # same value.
     stored: float = 0.0
     event_log: str = ""  # The incarnation of the event log, within which `seq` is valid.
 
 
-def encode_event(job: str, event: Event, *, source: str, id: str | None, trace: str) -> OutboxMessage:  # noqa: A002
+def encode_event(
+    job: str, event: Event, *, source: str, id: str | None, trace: str
+) -> OutboxMessage:  # noqa: A002
     """Encode an event as a NATS message."""
     subject = subject_of(valid_name(job, "job"), event)
     name = id or uuid.uuid4().hex
     headers = {
-        # The broker deduplicates across the whole stream. Including the subject keeps equal IDs in different jobs or
-        # event types from colliding.
+        # The broker deduplicates across the whole stream. Including the subject keeps equal IDs in
+        # different jobs or event types from colliding.
         MSG_ID: f"{subject}/{name}",
         "ce-id": name,
         "ce-source": source,

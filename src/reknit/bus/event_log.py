@@ -2,13 +2,13 @@
 
 The sample ledger is a second stream, for which a second instance of the same client is used.
 
-The name of the stream contains a random *incarnation*. A lost log is never repaired: a client creates a new stream,
-and the broker rejects all appends that expect the old one.
+The name of the stream contains a random *incarnation*. A lost log is never repaired: a client
+creates a new stream, and the broker rejects all appends that expect the old one.
 
 This module works around four behaviors that were observed in nats-server 2.15:
 
-* If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as stale before it
-  checks for a duplicate message ID.
+* If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as
+  stale before it checks for a duplicate message ID.
 * Concurrent requests can create several streams on the same subjects, if their names differ.
 * Message IDs are deduplicated for only two minutes.
 * Publishes fail with "no responders" while the stream is still being opened.
@@ -27,7 +27,14 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from reknit._utils import log
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld, Unauthorized, UsageError
+from reknit._utils.errors import (
+    ControlPlaneUnreachable,
+    LogReplaced,
+    ReknitError,
+    StaleWorld,
+    Unauthorized,
+    UsageError,
+)
 from reknit.events.subjects import LIVE, ROOT
 
 from .connection import Connection, RequestError
@@ -55,12 +62,16 @@ from .streams import EVENT_LOG, Stream
 
 MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
-DUPLICATE_WINDOW = 120.0  # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
-_REPLICAS, _AUTO = "reknit-replicas", "auto"
+# Seconds for which the broker deduplicates IDs. Later retries search the log instead.
+DUPLICATE_WINDOW = 120.0
+_REPLICAS = "reknit-replicas"
+_AUTO = "auto"
 """Stream metadata key for the requested replica count, and its value if no count was requested."""
 _REPLY_TIMEOUT = 5.0
-_FIRST_WAIT, _LONGEST_WAIT = 1.0, 5.0
-_LEADER_SETTLE_CHECKS = 10  # A newly elected leader may report an outdated last sequence number for some seconds.
+_FIRST_WAIT = 1.0
+_LONGEST_WAIT = 5.0
+# A newly elected leader may report an outdated last sequence number for some seconds.
+_LEADER_SETTLE_CHECKS = 10
 
 _log = log.get("event_log")
 T = TypeVar("T")
@@ -93,15 +104,21 @@ class EventLog:
         self._wanted = replicas
         self._window = duplicate_window
         self.name = ""  # The name of the stream, once it is known.
-        self.on_replaced: list[Callable[[], object]] = []  # Called before anything is read from a new incarnation.
+        # Called before anything is read from a new incarnation.
+        self.on_replaced: list[Callable[[], object]] = []
         self.ahead = 0.0  # The latest value of `State.ahead`.
         self.reads = PendingReads()
-        self._latest = 0  # The highest sequence number that this client has seen in this incarnation.
-        self._needs_check = True  # Set after a disconnect, because the broker may have lost its store.
-        self._witness: tuple[int, float] | None = None  # The number and the timestamp of the latest event read.
-        self._rejected: str | None = None  # The name of an outdated copy that this client could not replace.
+        # The highest sequence number that this client has seen in this incarnation.
+        self._latest = 0
+        # Set after a disconnect, because the broker may have lost its store.
+        self._needs_check = True
+        # The number and the timestamp of the latest event read.
+        self._witness: tuple[int, float] | None = None
+        # The name of an outdated copy that this client could not replace.
+        self._rejected: str | None = None
         self._served = False
-        self._checking = asyncio.Lock()  # A delayed reply must not restore the name of an earlier incarnation.
+        # A delayed reply must not restore the name of an earlier incarnation.
+        self._checking = asyncio.Lock()
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
 
@@ -132,7 +149,8 @@ class EventLog:
         Raises:
             ControlPlaneUnreachable: If the broker does not respond before the monotonic `deadline`.
             Unauthorized: If the credentials do not permit the operation.
-            ReknitError: If the stream cannot be created, or exists with an incompatible configuration.
+            ReknitError: If the stream cannot be created, or exists with an incompatible
+                configuration.
         """
         return await self._retry(deadline, self._ensure)
 
@@ -150,7 +168,8 @@ class EventLog:
                 await self._open()
 
     async def _open(self) -> State:
-        # Do this before the request, during which the connection may break again and more events may arrive.
+        # Do this before the request, during which the connection may break again and more events
+        # may arrive.
         self._needs_check = False
         known = self._latest
         try:
@@ -164,7 +183,9 @@ class EventLog:
         except BaseException as error:
             self._needs_check = True
             if not self._served and isinstance(error, RequestError | Refused):
-                why = unsupported_broker_error(self._connection, error, time.monotonic() - self._started)
+                why = unsupported_broker_error(
+                    self._connection, error, time.monotonic() - self._started
+                )
                 if why is not None:
                     raise why from error
             raise
@@ -172,14 +193,17 @@ class EventLog:
     async def _find_stream(self) -> dict[str, Any] | None:
         if self.name and (found := await self._info(self.name)) is not None:
             return found
-        names = (await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject}))["streams"]
+        names = (await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject}))[
+            "streams"
+        ]
         return await self._info(min(names)) if names else None
 
     async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
         """Return whether the broker has started from an outdated copy of the incarnation that this client knows."""
         if found["config"]["name"] != self.name:
             return False
-        if self._rejected == self.name and not self._connection.clustered:  # Only a cluster can regain events.
+        # Only a cluster can regain events.
+        if self._rejected == self.name and not self._connection.clustered:
             return True
         if found["state"]["last_seq"] >= known:
             return await self._has_reused_numbers()
@@ -215,11 +239,15 @@ class EventLog:
                 _log.warning(f"{problem}; {advice}")
             self._rejected = self.name
             raise RequestError(f"{problem}; {advice}", "nobody")
-        _log.warning("the broker has lost acknowledged events; starting a new event log", stream=self.name)
+        _log.warning(
+            "the broker has lost acknowledged events; starting a new event log", stream=self.name
+        )
         try:
             await self._call(f"STREAM.DELETE.{self.name}")
         except Refused as refused:
-            raise RequestError(f"failed to delete the stream {self.name}: {refused}", "nobody") from refused
+            raise RequestError(
+                f"failed to delete the stream {self.name}: {refused}", "nobody"
+            ) from refused
         return await self._create()
 
     def mark_for_check(self) -> None:
@@ -228,7 +256,9 @@ class EventLog:
 
     async def _create(self) -> dict[str, Any]:
         if is_restricted(self._connection):
-            raise RequestError("the event log does not exist yet; it is created when a service starts", "nobody")
+            raise RequestError(
+                "the event log does not exist yet; it is created when a service starts", "nobody"
+            )
         config = {
             "name": await self._agree_on_name(),
             "description": self._stream.description,
@@ -252,19 +282,26 @@ class EventLog:
     async def _agree_on_name(self) -> str:
         """Return a new name, which is the same for all clients that are creating the log now."""
         await self._create_stream(
-            {"name": self._stream.proposal, "description": f"{self._stream.prefix}-{secrets.token_hex(8)}"}
+            {
+                "name": self._stream.proposal,
+                "description": f"{self._stream.prefix}-{secrets.token_hex(8)}",
+            }
         )
         if (proposal := await self._info(self._stream.proposal)) is None:
             raise RequestError("another client has just created the event log", "nobody")
-        if proposal["config"]["description"] == self.name:  # The creator of the lost log has left this behind.
+        # The creator of the lost log has left this behind.
+        if proposal["config"]["description"] == self.name:
             with contextlib.suppress(Refused):
                 await self._call(f"STREAM.DELETE.{self._stream.proposal}")
             raise RequestError("the proposed name of the event log was already used", "nobody")
         return str(proposal["config"]["description"])
 
-    async def _create_stream(self, config: dict[str, Any], byte_limits: Sequence[int | None] = (None,)) -> None:
+    async def _create_stream(
+        self, config: dict[str, Any], byte_limits: Sequence[int | None] = (None,)
+    ) -> None:
         """Create a stream, unless its name or its subjects are in use."""
-        # `_upgrade` adds the missing replicas later. A cluster without enough storage also reports missing peers.
+        # `_upgrade` adds the missing replicas later. A cluster without enough storage also reports
+        # missing peers.
         replica_counts = (self._replicas,) if self._wanted else (self._replicas, 1)
         choices = list(itertools.product(replica_counts, byte_limits))
         for replicas, limit in choices:
@@ -274,29 +311,38 @@ class EventLog:
             except Refused as refused:
                 if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
                     continue
-                if refused.code not in (NAME_IN_USE, SUBJECTS_IN_USE) and await self._find_stream() is None:
+                if (
+                    refused.code not in (NAME_IN_USE, SUBJECTS_IN_USE)
+                    and await self._find_stream() is None
+                ):
                     raise
             return
 
     def _check_version(self, found: dict[str, Any]) -> None:
         config = found["config"]
-        if f"{ROOT}.*.shards.>" in config.get("subjects", ()):  # The sample ledger had no stream of its own.
+        # The sample ledger had no stream of its own.
+        if f"{ROOT}.*.shards.>" in config.get("subjects", ()):
             raise UsageError(
-                f"the broker at {self._connection.url} has the event log of an older version of reknit",
-                hint="once its jobs have stopped, delete the `broker` directory of the job or of `reknit up` in "
-                f"REKNIT_HOME, or the stream {config['name']} on an external broker; this deletes no checkpoints",
+                f"the broker at {self._connection.url} has the event log of an older version of "
+                "reknit",
+                hint=(
+                    "once its jobs have stopped, delete the `broker` directory of the job or of "
+                    f"`reknit up` in REKNIT_HOME, or the stream {config['name']} on an external "
+                    "broker; this deletes no checkpoints"
+                ),
             )
 
     async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
         """Add any missing NATS subjects and replicas to the configuration of an existing event log.
 
-        The event log may have been created by an older version of reknit, or when the cluster had fewer brokers.
-        Replicas are never removed; that is left to the cluster's operator.
+        The event log may have been created by an older version of reknit, or when the cluster had
+        fewer brokers. Replicas are never removed; that is left to the cluster's operator.
         """
         if is_restricted(self._connection):
             return found
         config = found["config"]
-        existing, replicas = set(config.get("subjects", ())), int(config.get("num_replicas", 1))
+        existing = set(config.get("subjects", ()))
+        replicas = int(config.get("num_replicas", 1))
         managed = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
         few = bool(managed) and replicas < self._replicas
         if config.get("description") != self._stream.description or (
@@ -325,7 +371,11 @@ class EventLog:
         missing = set(self._stream.subjects) - set(config.get("subjects", ()))
         republish = config.get("republish") or {}
         if missing or republish.get("dest") != f"{LIVE}.>":
-            what = f"does not store {', '.join(sorted(missing))}" if missing else f"does not republish to {LIVE}.>"
+            what = (
+                f"does not store {', '.join(sorted(missing))}"
+                if missing
+                else f"does not republish to {LIVE}.>"
+            )
             raise ReknitError(
                 f"the stream {config['name']} at {self._connection.url} exists, but {what}",
                 hint="use a broker on which reknit can create this stream itself",
@@ -345,7 +395,10 @@ class EventLog:
     async def _expect(self, name: str) -> None:
         await self._ensure_if_needed()
         if name != self.name:
-            raise LogReplaced(f"the broker at {self._connection.url} has lost its event log, and has started a new one")
+            raise LogReplaced(
+                f"the broker at {self._connection.url} has lost its event log, and has started a "
+                "new one"
+            )
 
     # Appending
 
@@ -360,8 +413,8 @@ class EventLog:
     ) -> int:
         """Append a message to the event log exactly once, and return its sequence number.
 
-        The message is resent with the same message ID until it is acknowledged. See `Bus.publish` for `expect_last` and
-        the exceptions.
+        The message is resent with the same message ID until it is acknowledged. See `Bus.publish`
+        for `expect_last` and the exceptions.
         """
         if not self.name:
             await self.ensure(deadline)
@@ -369,7 +422,10 @@ class EventLog:
         headers = {**headers, "Nats-Expected-Stream": name}
         if expect_last is not None:
             headers[EXPECT_LAST] = str(expect_last)
-        above, first_sent, unsure, wait = self._latest, time.monotonic(), False, _FIRST_WAIT
+        above = self._latest
+        first_sent = time.monotonic()
+        unsure = False
+        wait = _FIRST_WAIT
 
         async def once() -> int:
             nonlocal unsure, wait
@@ -382,7 +438,9 @@ class EventLog:
                 unsure = False
             try:
                 left = max(deadline - time.monotonic(), 0.01)
-                reply = await self._connection.request(subject, data, headers=headers, timeout=min(wait, left))
+                reply = await self._connection.request(
+                    subject, data, headers=headers, timeout=min(wait, left)
+                )
             except RequestError as problem:
                 unsure = unsure or problem.why != "nobody"
                 wait = min(2 * wait, _LONGEST_WAIT)
@@ -394,11 +452,14 @@ class EventLog:
             except Refused as refused:
                 if refused.code not in STALE:
                     raise
-                # An earlier attempt of this call may have succeeded. It would be the next message after `expect_last`.
+                # An earlier attempt of this call may have succeeded. It would be the next message
+                # after `expect_last`.
                 own = await self._is_next(subject, (expect_last or 0) + 1, headers[MSG_ID])
                 if own:
                     return own
-                raise StaleWorld(f"compare-and-set on {subject} failed: {refused}; expected {expect_last}") from None
+                raise StaleWorld(
+                    f"compare-and-set on {subject} failed: {refused}; expected {expect_last}"
+                ) from None
 
         seq = await self._retry(deadline, once)
         if name == self.name:
@@ -406,7 +467,10 @@ class EventLog:
         return seq
 
     async def _ensure_soon(self, deadline: float) -> None:
-        """Try for up to one second to create the event log if it is missing. This fails during a leader election."""
+        """Try for up to one second to create the event log if it is missing.
+
+        This fails during a leader election.
+        """
         try:
             await self.ensure(min(deadline, time.monotonic() + 1.0))
         except Unauthorized:
@@ -447,12 +511,21 @@ class EventLog:
         """Return the event log's latest message on a NATS subject, or None if there is none."""
         return await self._retry(deadline, lambda: self._get({"last_by_subj": subject}))
 
-    async def next(self, subject: str, from_seq: int, deadline: float = float("inf")) -> StoredMessage | None:
+    async def next(
+        self, subject: str, from_seq: int, deadline: float = float("inf")
+    ) -> StoredMessage | None:
         """Return the event log's first message on `subject` at or after sequence number `from_seq`, or None."""
-        return await self._retry(deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject}))
+        return await self._retry(
+            deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject})
+        )
 
     async def read(
-        self, filters: Sequence[str], sink: Callable[[StoredMessage], None], deadline: float, *, from_seq: int = 1
+        self,
+        filters: Sequence[str],
+        sink: Callable[[StoredMessage], None],
+        deadline: float,
+        *,
+        from_seq: int = 1,
     ) -> None:
         """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
         last = 0
@@ -475,9 +548,20 @@ class EventLog:
         await self._ensure_if_needed()
         if is_restricted(self._connection):
             got: list[StoredMessage] = []
-            only, subject = ("first", query["next_by_subj"]) if "seq" in query else ("last", query["last_by_subj"])
+            only, subject = (
+                ("first", query["next_by_subj"])
+                if "seq" in query
+                else ("last", query["last_by_subj"])
+            )
             async with self._reading():
-                await replay(self._connection, self.name, [subject], query.get("seq", 1), got.append, only=only)
+                await replay(
+                    self._connection,
+                    self.name,
+                    [subject],
+                    query.get("seq", 1),
+                    got.append,
+                    only=only,
+                )
             return got[0] if got else None
         try:
             async with self._reading():
@@ -504,7 +588,8 @@ class EventLog:
     ) -> None:
         """Call `sink` with each event log message that matches `filters`, starting at sequence number `from_seq`.
 
-        To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before calling this method.
+        To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before
+        calling this method.
         """
         await self._ensure_if_needed()
         name = self.name
@@ -560,6 +645,8 @@ class EventLog:
                     ) from refused
                 problem = f"temporarily rejected: {refused}"
             if time.monotonic() + pause > deadline:
-                raise ControlPlaneUnreachable(f"a request to the broker at {self._connection.url} timed out: {problem}")
+                raise ControlPlaneUnreachable(
+                    f"a request to the broker at {self._connection.url} timed out: {problem}"
+                )
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.2 if self._connection.clustered else 0.5)

@@ -1,15 +1,18 @@
 """Delivers stored and new events from the event log in order and exactly once, even across reconnects.
 
-While a subscriber replays (rereads) the event log, it buffers the new events that arrive on the `live.*` NATS subjects.
-It then discards the buffered events that the replay has already delivered. After a disconnect, delivery is paused until
-another replay has finished, so that no event is skipped.
+While a subscriber replays (rereads) the event log, it buffers the new events that arrive on the
+`live.*` NATS subjects. It then discards the buffered events that the replay has already delivered.
+After a disconnect, delivery is paused until another replay has finished, so that no event is
+skipped.
 
-Each new event carries the sequence number of the previous event on its subject. An unknown number indicates a gap and
-triggers a replay. Buffer overflows and broker restarts are also handled by a replay.
+Each new event carries the sequence number of the previous event on its subject. An unknown number
+indicates a gap and triggers a replay. Buffer overflows and broker restarts are also handled by a
+replay.
 
-A single broker sends events in order, so a replay normally starts after the latest delivered event. After a gap, or in
-a NATS cluster, a replay starts where the previous replay ended, and duplicates are filtered out. A cluster's leader can
-fail after storing an event but before forwarding it, so subscribers in a cluster also replay once a minute.
+A single broker sends events in order, so a replay normally starts after the latest delivered event.
+After a gap, or in a NATS cluster, a replay starts where the previous replay ended, and duplicates
+are filtered out. A cluster's leader can fail after storing an event but before forwarding it, so
+subscribers in a cluster also replay once a minute.
 """
 
 from __future__ import annotations
@@ -35,11 +38,17 @@ from .jetstream import StoredMessage, live
 from .streams import belongs_to, precedes
 
 _BUFFER = 20_000
-"""Maximum number of live messages to buffer during a replay. On overflow, they are read from the event log instead."""
-_PAUSE, _LONGEST_PAUSE = 0.05, 2.0
+"""Maximum number of live messages to buffer during a replay.
+
+On overflow, they are read from the event log instead.
+"""
+_PAUSE = 0.05
+_LONGEST_PAUSE = 2.0
 _REPLAY_INTERVAL = 60.0  # Seconds between periodic replays in a cluster.
-_LEDGER_WAIT = 1.0  # Seconds for which missed events wait for the missed ledger records that may precede them.
-_WARNING_INTERVAL = 10.0  # Minimum seconds between warnings about live messages that did not come from the event log.
+# Seconds for which missed events wait for the missed ledger records that may precede them.
+_LEDGER_WAIT = 1.0
+# Minimum seconds between warnings about live messages that did not come from the event log.
+_WARNING_INTERVAL = 10.0
 
 _log = log.get("follow")
 
@@ -56,9 +65,14 @@ class LogSubscription:
     """A subscription to the event log, created by `Bus.follow`."""
 
     def __init__(
-        self, connection: Connection, event_log: EventLog, filters: Sequence[str], sink: Callable[[StoredMessage], None]
+        self,
+        connection: Connection,
+        event_log: EventLog,
+        filters: Sequence[str],
+        sink: Callable[[StoredMessage], None],
     ) -> None:
-        self.last = 0  # Sequence number of the latest event that was delivered or skipped as undecodable.
+        # Sequence number of the latest event that was delivered or skipped as undecodable.
+        self.last = 0
         self.is_abridged = False  # Whether old periodic events may have been omitted.
         self.readings = 0  # Number of times that the event log has been replayed.
         self._connection = connection
@@ -67,9 +81,12 @@ class LogSubscription:
         self._sink = sink
         self._listeners: list[Listener] = []
         self._covered = 0  # Replays have delivered all matching events up to this sequence number.
-        self._complete = 0  # Like `_covered`, but also counts live messages whose order can be trusted.
-        self._delivered: dict[str, int] = {}  # Latest delivered sequence number above `_covered`, by subject.
-        self._waiting: list[tuple[int, int, StoredMessage]] = []  # A heap ordered by sequence number.
+        # Like `_covered`, but also counts live messages whose order can be trusted.
+        self._complete = 0
+        # Latest delivered sequence number above `_covered`, by subject.
+        self._delivered: dict[str, int] = {}
+        # A heap ordered by sequence number.
+        self._waiting: list[tuple[int, int, StoredMessage]] = []
         self._reading = True
         self._reached = 0  # Sequence number that the current replay has reached.
         self._restarts = 0
@@ -78,7 +95,8 @@ class LogSubscription:
         self._first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
-        self.caught_up = asyncio.Event()  # Set once the stored events of the current incarnation have been delivered.
+        # Set once the stored events of the current incarnation have been delivered.
+        self.caught_up = asyncio.Event()
         self._foreign = 0
         self._foreign_logged_at = 0.0
 
@@ -141,7 +159,8 @@ class LogSubscription:
             self._event_log.mark_for_check()
             self.read_again()
         elif not self._stopped:
-            if self._connection.login is None:  # A restricted client could forge a number to get the log replaced.
+            # A restricted client could forge a number to get the log replaced.
+            if self._connection.login is None:
                 self._event_log.note(stored.seq, stored.time)
             if len(self._waiting) >= _BUFFER:
                 self._waiting.clear()
@@ -151,8 +170,8 @@ class LogSubscription:
             self._schedule_drain()
 
     def _schedule_drain(self) -> None:
-        # nats-py has a separate queue for each filter. It delivers all messages of one packet before a callback
-        # scheduled here runs, so the heap can sort them.
+        # nats-py has a separate queue for each filter. It delivers all messages of one packet
+        # before a callback scheduled here runs, so the heap can sort them.
         if not self._reading and not self._drain_is_due:
             self._drain_is_due = True
             asyncio.get_running_loop().call_soon(self._drain)
@@ -163,7 +182,9 @@ class LogSubscription:
         if self._foreign == 1 or now - self._foreign_logged_at >= _WARNING_INTERVAL:
             self._foreign_logged_at = now
             _log.warning(
-                "ignored a live message that did not come from the event log", subject=subject, so_far=self._foreign
+                "ignored a live message that did not come from the event log",
+                subject=subject,
+                so_far=self._foreign,
             )
 
     def _drain(self) -> None:
@@ -172,7 +193,9 @@ class LogSubscription:
             stored = self._waiting[0][2]
             if stored.seq <= self._delivered.get(stored.subject, self._covered):
                 heapq.heappop(self._waiting)
-            elif stored.previous > self._covered and stored.previous != self._delivered.get(stored.subject, 0):
+            elif stored.previous > self._covered and stored.previous != self._delivered.get(
+                stored.subject, 0
+            ):
                 _log.info(
                     "missed an event; replaying the event log",
                     subject=stored.subject,
@@ -182,12 +205,21 @@ class LogSubscription:
                 self._complete = self._covered
                 self.read_again()
             elif stored.seq < self.last:
-                _log.warning("received an event out of order", subject=stored.subject, seq=stored.seq, after=self.last)
+                _log.warning(
+                    "received an event out of order",
+                    subject=stored.subject,
+                    seq=stored.seq,
+                    after=self.last,
+                )
                 self._deliver(heapq.heappop(self._waiting)[2])
             else:
                 self._deliver(heapq.heappop(self._waiting)[2])
         # No message from this connection is still queued, so no event before `last` is missing.
-        if not (self._reading or self._connection.clustered or any(one.pending for one in self._listeners)):
+        if not (
+            self._reading
+            or self._connection.clustered
+            or any(one.pending for one in self._listeners)
+        ):
             self._complete = self.last
 
     def _deliver(self, stored: StoredMessage) -> None:
@@ -198,7 +230,8 @@ class LogSubscription:
     # Replaying
 
     async def _run(self) -> None:
-        pause, last_error = _PAUSE, ""
+        pause = _PAUSE
+        last_error = ""
         while True:
             await self._wait_for_replay()
             try:
@@ -207,7 +240,8 @@ class LogSubscription:
                 if not self._read_again.is_set():
                     pause, last_error = _PAUSE, ""
                     continue
-                _log.debug("the replay was incomplete; retrying", last=self.last)  # The replica is lagging.
+                # The replica is lagging.
+                _log.debug("the replay was incomplete; retrying", last=self.last)
             except Unauthorized as error:
                 if not self._first.done():
                     self._first.set_exception(error)
@@ -243,11 +277,15 @@ class LogSubscription:
             self.readings += 1
             start_seq = self._reached = self._complete
             restarts = self._restarts
-            await self._event_log.replay(self._filters, start_seq + 1, partial(self._on_stored, restarts))
+            await self._event_log.replay(
+                self._filters, start_seq + 1, partial(self._on_stored, restarts)
+            )
             if restarts != self._restarts:
                 continue  # The log was replaced during the replay, so start over.
             self._covered = self._complete = max(self._covered, self._reached)
-            self._delivered = {subject: seq for subject, seq in self._delivered.items() if seq > self._covered}
+            self._delivered = {
+                subject: seq for subject, seq in self._delivered.items() if seq > self._covered
+            }
         self._reading = False
         self._drain()
         self.caught_up.set()
@@ -288,7 +326,8 @@ class RecordSubscription(LogSubscription):
 class MergedSubscription(LogSubscription):
     """A subscription to the event log that inserts the records of the sample ledger, once `records` is started.
 
-    Records wait while the event log is being replayed. Events are delivered even if the sample ledger is unavailable.
+    Records wait while the event log is being replayed. Events are delivered even if the sample
+    ledger is unavailable.
     """
 
     def __init__(
@@ -300,7 +339,9 @@ class MergedSubscription(LogSubscription):
         sink: Callable[[StoredMessage], None],
     ) -> None:
         super().__init__(connection, event_log, filters, sink)
-        self.records = RecordSubscription(connection, ledger, narrow(filters, [LEDGER_KIND]), self._hold)
+        self.records = RecordSubscription(
+            connection, ledger, narrow(filters, [LEDGER_KIND]), self._hold
+        )
         self._held: deque[StoredMessage] = deque()
 
     async def stop(self) -> None:

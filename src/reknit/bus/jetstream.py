@@ -18,7 +18,9 @@ OLDEST = (2, 10, 0)  # The oldest supported version of nats-server.
 OPENS_WITHIN = 2.0  # Seconds that a broker may take to open its store after it starts.
 API = "$JS.API"
 EXPECT_LAST = "Nats-Expected-Last-Subject-Sequence"
-"""Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should be none."""
+"""Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should
+be none.
+"""
 STALE = frozenset({10070, 10071, 10164})  # Error codes for a failed compare-and-set.
 NO_STREAM = 10059
 NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message or stream.
@@ -36,7 +38,8 @@ TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not 
         10167,  # The stream's queue of incoming messages is full.
     }
 )
-NOT_NOW = 503  # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
+# Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
+NOT_NOW = 503
 
 
 class Refused(ReknitError):
@@ -67,10 +70,14 @@ async def call(
 
 
 async def stream_info(connection: Connection, stream: str, *, timeout: float) -> dict[str, Any]:
-    """Return a JetStream stream's configuration and state. In a cluster, only the stream leader's reply is used."""
+    """Return a JetStream stream's configuration and state.
+
+    In a cluster, only the stream leader's reply is used.
+    """
     info = await call(connection, f"STREAM.INFO.{stream}", timeout=timeout)
     if connection.clustered and not info.get("cluster", {}).get("leader"):
-        # Without a leader any replica replies, and a lagging replica would look like a log that has lost events.
+        # Without a leader any replica replies, and a lagging replica would look like a log that has
+        # lost events.
         raise RequestError("the event log has no leader", "nobody")
     return info
 
@@ -87,15 +94,21 @@ def unsupported_broker_error(
     connection: Connection, error: RequestError | Refused, elapsed: float
 ) -> UsageError | None:
     """Return an error if the broker is too old or lacks JetStream, or None if the failure may be temporary."""
-    url, version = connection.url, connection.version
+    url = connection.url
+    version = connection.version
     if version and version < OLDEST:
         actual, wanted = (".".join(map(str, v)) for v in (version, OLDEST))
-        return UsageError(f"the broker at {url} runs nats-server {actual}, but {wanted} or newer is required")
-    no_jetstream = not connection.stores if isinstance(error, RequestError) else error.code in NO_JETSTREAM
+        return UsageError(
+            f"the broker at {url} runs nats-server {actual}, but {wanted} or newer is required"
+        )
+    no_jetstream = (
+        not connection.stores if isinstance(error, RequestError) else error.code in NO_JETSTREAM
+    )
     if not no_jetstream or elapsed < OPENS_WITHIN:
         return None
     return UsageError(
-        f"the broker at {url} cannot store events: JetStream is disabled for the server or for this account",
+        f"the broker at {url} cannot store events: JetStream is disabled for the server or for "
+        "this account",
         hint="start nats-server with --jetstream (and --store_dir), and enable it for the account",
     )
 
@@ -118,7 +131,8 @@ def live(message: Msg) -> StoredMessage | None:
     Returns None if the message did not come from the event log.
     """
     headers = message.headers or {}
-    if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":  # Headers can be forged, but subjects cannot.
+    # Headers can be forged, but subjects cannot.
+    if message.subject != f"{LIVE}.{headers.get('Nats-Subject')}":
         return None
     try:
         return StoredMessage(
@@ -137,7 +151,8 @@ def parse_ack_position(reply: str) -> tuple[int, float]:
     """Parse the stream sequence number and storage time from a `$JS.ACK` reply subject."""
     tokens = reply.split(".")
     first = 5 if len(tokens) == 9 else 7
-    # Truncate to microseconds like `parse_timestamp`, so that live and replayed events have identical timestamps.
+    # Truncate to microseconds like `parse_timestamp`, so that live and replayed events have
+    # identical timestamps.
     return int(tokens[first]), int(tokens[first + 2]) // 1000 / 1e6
 
 

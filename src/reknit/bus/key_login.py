@@ -16,9 +16,14 @@ from reknit.security.nats_jwt import ACCOUNT, USER, NKey
 
 from ._compat import TlsClient
 
-NO_KEY = "the broker requires a credentials file and none was given, or its certificate is not trusted"
+NO_KEY = (
+    "the broker requires a credentials file and none was given, or its certificate is not trusted"
+)
 OTHER_KEY = "the credentials file belongs to a different cluster or was replaced by a key rotation"
-HINT = "pass a credentials file to --nats; create one with `reknit secure node NAME` on the broker's machine"
+HINT = (
+    "pass a credentials file to --nats; create one with `reknit secure node NAME` on the "
+    "broker's machine"
+)
 
 
 class KeyLogin:
@@ -33,11 +38,14 @@ class KeyLogin:
         self.role = endpoint.role or key.role
         if self.role not in key.credentials[-1].signing:
             raise Unauthorized(
-                f"the credentials file for {key.name!r} has the role {key.role}, but {self.role} is required", hint=HINT
+                f"the credentials file for {key.name!r} has the role {key.role}, but {self.role} "
+                "is required",
+                hint=HINT,
             )
         self._endpoint = endpoint
         self._user = NKey(USER, secrets.token_bytes(32))
-        self.inbox = f"_INBOX.{self._user.public}"  # Only this user may subscribe to subjects under this prefix.
+        # Only this user may subscribe to subjects under this prefix.
+        self.inbox = f"_INBOX.{self._user.public}"
 
     def client(self) -> Client:
         """Return a new, unconnected nats-py client that uses the TLS certificate in the credentials file."""
@@ -53,7 +61,8 @@ class KeyLogin:
         }
 
     def _jwt(self) -> bytes:
-        endpoint, key = self._endpoint, read_key(self._endpoint.key)
+        endpoint = self._endpoint
+        key = read_key(self._endpoint.key)
         signer = NKey(ACCOUNT, key.credentials[-1].signing[self.role])
         account = key.system_account if self.role == "system" else key.account
         claims = {"type": "user", "issuer_account": account, "tags": [f"job:{endpoint.job}"]}
@@ -68,11 +77,19 @@ class Refusal(NamedTuple):
 
 
 def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
-    """Describe a connection error if it is an authentication or certificate failure. Otherwise return None."""
-    if "authorization violation" in str(error).lower() or isinstance(error, nats.errors.AuthorizationError):
+    """Describe a connection error if it is an authentication or certificate failure.
+
+    Otherwise return None.
+    """
+    if "authorization violation" in str(error).lower() or isinstance(
+        error, nats.errors.AuthorizationError
+    ):
         if with_key:
             return Refusal("the broker does not recognize this credentials file")
-        return Refusal(str(error).removeprefix("nats: "), "check the user and password, or the job's endpoint file")
+        return Refusal(
+            str(error).removeprefix("nats: "),
+            "check the user and password, or the job's endpoint file",
+        )
     if isinstance(error, ssl.SSLCertVerificationError):
         return Refusal(f"{OTHER_KEY} ({error.verify_message})" if with_key else NO_KEY)
     reason = str(getattr(error, "reason", "")) if isinstance(error, ssl.SSLError) else ""

@@ -1,7 +1,7 @@
 """Implements NATS service discovery (`$SRV.PING`, `$SRV.INFO`, `$SRV.STATS`), so that `nats micro ls` lists reknit.
 
-`nats.micro` binds to one nats-py client and stops responding when that client is replaced. This module therefore uses
-only its response types, and subscribes through `Connection`.
+`nats.micro` binds to one nats-py client and stops responding when that client is replaced. This
+module therefore uses only its response types, and subscribes through `Connection`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,11 @@ class ServiceDiscovery:
         self._request_server = handlers
 
     def announce(
-        self, name: str, description: str, health: Callable[[], tuple[str, str]], about: Mapping[str, Any]
+        self,
+        name: str,
+        description: str,
+        health: Callable[[], tuple[str, str]],
+        about: Mapping[str, Any],
     ) -> None:
         """Register this process for NATS service discovery, so that `nats micro ls` lists it.
 
@@ -49,7 +53,8 @@ class ServiceDiscovery:
             name: Service name, without the `reknit-` prefix.
             description: One-line description of the service.
             health: Returns `passing` or `warning`, and a reason.
-            about: Additional data for the statistics. The key `http` holds the service's HTTP address.
+            about: Additional data for the statistics. The key `http` holds the service's HTTP
+                address.
         """
         # Imported lazily, because workers and the CLI never need it.
         from nats.micro.service import (  # noqa: PLC0415
@@ -61,7 +66,8 @@ class ServiceDiscovery:
         )
 
         process = psutil.Process()
-        version, started = importlib.metadata.version("reknit"), datetime.now(UTC)
+        version = importlib.metadata.version("reknit")
+        started = datetime.now(UTC)
         identity = {
             "name": f"reknit-{name}",
             "id": secrets.token_hex(5),
@@ -70,14 +76,28 @@ class ServiceDiscovery:
 
         def common_fields() -> dict[str, Any]:
             status, why = health()
-            shown = {"version": version, "node": socket.gethostname(), "pid": str(os.getpid()), "health": status}
-            return {**identity, "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))}}
+            shown = {
+                "version": version,
+                "node": socket.gethostname(),
+                "pid": str(os.getpid()),
+                "health": status,
+            }
+            return {
+                **identity,
+                "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))},
+            }
 
         def endpoint(served: RequestStats) -> dict[str, Any]:
-            return {"name": served.operation, "subject": served.subject, "queue_group": served.service}
+            return {
+                "name": served.operation,
+                "subject": served.subject,
+                "queue_group": served.service,
+            }
 
         def info() -> Any:
-            endpoints = [EndpointInfo(**endpoint(s), metadata={}) for s in self._request_server.served]
+            endpoints = [
+                EndpointInfo(**endpoint(s), metadata={}) for s in self._request_server.served
+            ]
             return ServiceInfo(**common_fields(), description=description, endpoints=endpoints)
 
         def stats() -> Any:
@@ -89,20 +109,30 @@ class ServiceDiscovery:
                     last_error=s.last_failure,
                     processing_time=int(s.seconds * 1e9),
                     average_processing_time=int(s.seconds * 1e9 / s.requests) if s.requests else 0,
-                    data={**about, "rss": process.memory_info().rss, "cpu_seconds": time.process_time()},
+                    data={
+                        **about,
+                        "rss": process.memory_info().rss,
+                        "cpu_seconds": time.process_time(),
+                    },
                 )
                 for s in self._request_server.served
             ]
             return ServiceStats(**common_fields(), started=started, endpoints=endpoints)
 
         handlers = {"PING": lambda: ServicePing(**common_fields()), "INFO": info, "STATS": stats}
-        self._request_server.tasks.start(self._subscribe(f".{identity['name']}", f".{identity['id']}", handlers))
+        self._request_server.tasks.start(
+            self._subscribe(f".{identity['name']}", f".{identity['id']}", handlers)
+        )
 
-    async def _subscribe(self, name: str, id_: str, handlers: Mapping[str, Callable[[], Any]]) -> None:
+    async def _subscribe(
+        self, name: str, id_: str, handlers: Mapping[str, Callable[[], Any]]
+    ) -> None:
         try:
             for operation, handler in handlers.items():
                 for suffix in ("", name, name + id_):
-                    await self._connection.subscribe(f"$SRV.{operation}{suffix}", self._responder(handler))
+                    await self._connection.subscribe(
+                        f"$SRV.{operation}{suffix}", self._responder(handler)
+                    )
         except ReknitError as error:
             _log.warning("failed to subscribe to service discovery requests", reason=str(error))
 

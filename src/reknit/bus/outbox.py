@@ -31,8 +31,8 @@ class Outbox:
     """Publishes queued messages to the event log in order, exactly once each."""
 
     def __init__(self, append: Callable[[OutboxMessage], Awaitable[object]]) -> None:
-        # Number of dropped messages by cause: the queue was `full`, or the broker rejected them (`forbidden`,
-        # `refused`).
+        # Number of dropped messages by cause: the queue was `full`, or the broker rejected them
+        # (`forbidden`, `refused`).
         self.dropped: Counter[str] = Counter()
         self._append = append
         self._messages: deque[OutboxMessage] = deque()
@@ -45,7 +45,10 @@ class Outbox:
         return len(self._messages)
 
     def put(self, message: OutboxMessage) -> None:
-        """Queue an event for publishing. If the queue is full, the event is dropped and an error is logged."""
+        """Queue an event for publishing.
+
+        If the queue is full, the event is dropped and an error is logged.
+        """
         if len(self._messages) >= CAPACITY:
             self._drop(message, "full", f"the outbox already holds {CAPACITY} events")
             return
@@ -58,7 +61,10 @@ class Outbox:
         self._messages.clear()
 
     async def flush(self, timeout: float) -> bool:
-        """Wait until all queued events are published. Return False if that takes longer than `timeout` seconds."""
+        """Wait until all queued events are published.
+
+        Return False if that takes longer than `timeout` seconds.
+        """
         try:
             async with asyncio.timeout(timeout):
                 await self._empty.wait()
@@ -87,7 +93,9 @@ class Outbox:
             except LogReplaced:
                 continue
             except ControlPlaneUnreachable as error:
-                _log.warning("waiting for the broker", pending=len(self._messages), reason=str(error))
+                _log.warning(
+                    "waiting for the broker", pending=len(self._messages), reason=str(error)
+                )
                 await asyncio.sleep(_PAUSE)
                 continue
             except ReknitError as error:
@@ -102,4 +110,6 @@ class Outbox:
         self.dropped[cause] += 1
         count = self.dropped[cause]
         if count == 1 or count % 1000 == 0:
-            _log.error("event dropped", subject=message.subject, cause=cause, dropped=count, reason=reason)
+            _log.error(
+                "event dropped", subject=message.subject, cause=cause, dropped=count, reason=reason
+            )

@@ -19,11 +19,13 @@ from .jetstream import API, StoredMessage, call, parse_ack_number, parse_ack_pos
 
 _REPLY_TIMEOUT = 5.0
 _STALL_TIMEOUT = 5.0
-_ATTEMPTS = 30  # With three replicas, all of these miss the leader once in 200,000 reads. The caller then retries.
+# With three replicas, all of these miss the leader once in 200,000 reads. The caller then retries.
+_ATTEMPTS = 30
 _NEXT_ATTEMPT = 0.2  # Seconds without a reply before the next attempt to create a consumer starts.
 _BACKOFF = 1.2
 _BATCH = 500
-_BATCH_BYTES = 16 * 1024 * 1024  # Above the largest message size, and below the broker's slow consumer limit.
+# Above the largest message size, and below the broker's slow consumer limit.
+_BATCH_BYTES = 16 * 1024 * 1024
 
 
 async def replay(
@@ -39,7 +41,8 @@ async def replay(
     """Call `sink` with each message of a JetStream stream that matches `filters`, in order from `from_seq`.
 
     Raises:
-        RequestError: If the connection breaks or the broker stalls. The messages delivered until then have no gaps.
+        RequestError: If the connection breaks or the broker stalls. The messages delivered until
+            then have no gaps.
         Refused: If the broker rejects the read, either temporarily or permanently.
     """
     start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
@@ -55,7 +58,8 @@ async def replay(
         config["filter_subject"], sink = _merge_filters(filters, sink)
     else:
         config["filter_subjects"] = list(filters)
-    # In a cluster, a pull request could be sent before the new consumer's subscription has reached our broker.
+    # In a cluster, a pull request could be sent before the new consumer's subscription has reached
+    # our broker.
     push = is_restricted(connection) or connection.clustered
 
     async def create(name: str) -> dict[str, Any]:
@@ -65,9 +69,15 @@ async def replay(
             own |= {"idle_heartbeat": int(_STALL_TIMEOUT * 1e9)}
         suffix = f".{own['filter_subject']}" if "filter_subject" in own else ""
         body = {"stream_name": stream, "action": "create", "config": own}
-        return await call(connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_REPLY_TIMEOUT)
+        return await call(
+            connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_REPLY_TIMEOUT
+        )
 
-    consumer = await (_create_on_leader(connection, stream, create) if connection.clustered else create(_new_name()))
+    consumer = await (
+        _create_on_leader(connection, stream, create)
+        if connection.clustered
+        else create(_new_name())
+    )
     try:
         count = min(int(consumer["num_pending"]), 1) if only else int(consumer["num_pending"])
         if count and push:
@@ -79,16 +89,19 @@ async def replay(
 
 
 async def _create_on_leader(
-    connection: Connection, stream: str, create: Callable[[str], Coroutine[Any, Any, dict[str, Any]]]
+    connection: Connection,
+    stream: str,
+    create: Callable[[str], Coroutine[Any, Any, dict[str, Any]]],
 ) -> dict[str, Any]:
     """Create a JetStream consumer on the broker that leads the stream, and return the consumer's info.
 
-    A follower may lack events that were already acknowledged. The cluster places each consumer on a random replica, so
-    consumers are created and discarded until one is on the leader. Attempts overlap, because the cluster keeps choosing
-    a failed broker for some minutes.
+    A follower may lack events that were already acknowledged. The cluster places each consumer on a
+    random replica, so consumers are created and discarded until one is on the leader. Attempts
+    overlap, because the cluster keeps choosing a failed broker for some minutes.
 
     Raises:
-        RequestError: If the leader has changed meanwhile. A former leader that is restarting can report an empty log.
+        RequestError: If the leader has changed meanwhile. A former leader that is restarting can
+            report an empty log.
     """
     leader, since = await _leadership(connection, stream)
     attempts: dict[asyncio.Task[dict[str, Any]], str] = {}
@@ -97,7 +110,9 @@ async def _create_on_leader(
         for _ in range(_ATTEMPTS):
             name = _new_name()
             attempts[asyncio.create_task(create(name))] = name
-            done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(
+                attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED
+            )
             if not done:
                 delay *= _BACKOFF
             for attempt in done:
@@ -109,7 +124,9 @@ async def _create_on_leader(
                     return consumer
                 del attempts[attempt]
                 await _delete(connection, stream, consumer["name"])
-        raise RequestError(f"the cluster placed no consumer on {leader}, the leader of the event log", "late")
+        raise RequestError(
+            f"the cluster placed no consumer on {leader}, the leader of the event log", "late"
+        )
     finally:
         for attempt in attempts:
             attempt.cancel()
@@ -130,10 +147,15 @@ def _new_name() -> str:
 
 
 async def _delete(connection: Connection, stream: str, consumer: str) -> None:
-    """Delete a JetStream consumer without waiting for the reply. If the request is lost, the consumer expires."""
+    """Delete a JetStream consumer without waiting for the reply.
+
+    If the request is lost, the consumer expires.
+    """
     if connection.connected:
         with contextlib.suppress(RequestError):
-            await connection.publish(f"{API}.CONSUMER.DELETE.{stream}.{consumer}", reply=connection.new_inbox())
+            await connection.publish(
+                f"{API}.CONSUMER.DELETE.{stream}.{consumer}", reply=connection.new_inbox()
+            )
 
 
 class PendingReads:
@@ -171,15 +193,18 @@ def _merge_filters(
 ) -> tuple[str, Callable[[StoredMessage], None]]:
     """Combine several NATS subject filters of a job into one broader filter, and return it with a wrapped `sink`.
 
-    The wrapped `sink` drops messages that match none of the original filters. This is needed because the broker can
-    check permissions only for consumers with a single filter.
+    The wrapped `sink` drops messages that match none of the original filters. This is needed
+    because the broker can check permissions only for consumers with a single filter.
     """
     if len(filters) == 1:
         return filters[0], sink
     root, job, _ = filters[0].split(".", 2)
     same = all(one.startswith(f"{root}.") for one in filters)
     wanted = re.compile("|".join(fnmatch.translate(one.replace(">", "*")) for one in filters))
-    return f"{root if same else '*'}.{job}.>", lambda stored: sink(stored) if wanted.match(stored.subject) else None
+    return (
+        f"{root if same else '*'}.{job}.>",
+        lambda stored: sink(stored) if wanted.match(stored.subject) else None,
+    )
 
 
 async def _receive_pushed(
@@ -187,9 +212,9 @@ async def _receive_pushed(
 ) -> None:
     """Receive `count` messages from a JetStream push consumer, and pass each of them to `sink`.
 
-    Clients with per-job credentials are not allowed to use pull consumers. By choosing an event log subject as the
-    reply subject, such a client could make the broker store an old event, such as a stop request, a second time. The
-    broker prevents this for push consumers.
+    Clients with per-job credentials are not allowed to use pull consumers. By choosing an event log
+    subject as the reply subject, such a client could make the broker store an old event, such as a
+    stop request, a second time. The broker prevents this for push consumers.
     """
     queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # Bounded by JetStream flow control.
     lost = functools.partial(queue.put_nowait, None)
@@ -198,35 +223,53 @@ async def _receive_pushed(
     try:
         got = 0
         while got < count:
-            async with asyncio.timeout(_STALL_TIMEOUT) if queue.empty() else contextlib.nullcontext():
+            async with (
+                asyncio.timeout(_STALL_TIMEOUT) if queue.empty() else contextlib.nullcontext()
+            ):
                 message = await queue.get()
             if message is not None and message.reply.startswith("$JS.FC."):
                 await connection.publish(message.reply)
-            elif message is None or message.subject == inbox or parse_ack_number(message.reply) != got + 1:
+            elif (
+                message is None
+                or message.subject == inbox
+                or parse_ack_number(message.reply) != got + 1
+            ):
                 raise RequestError("reading the event log was interrupted", "lost")
             else:
                 got += 1
                 seq, at = parse_ack_position(message.reply)
-                sink(StoredMessage(message.subject, seq, message.headers or {}, message.data, time=at))
+                sink(
+                    StoredMessage(
+                        message.subject, seq, message.headers or {}, message.data, time=at
+                    )
+                )
     except TimeoutError:
-        raise RequestError(f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late") from None
+        raise RequestError(
+            f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
+        ) from None
     finally:
         connection.on_lost.remove(lost)
         await listener.stop()
 
 
-async def _pull(connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]) -> None:
+async def _pull(
+    connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]
+) -> None:
     inbox = connection.new_inbox()
     woken = asyncio.Event()
-    got, status, lost, number = 0, "", False, 0
+    got = 0
+    status = ""
+    lost = False
+    number = 0
 
     def on_message(message: Msg) -> None:
         nonlocal got, status
         woken.set()
         headers = message.headers or {}
         if "Status" in headers:
-            # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit. The status of an
-            # earlier pull ("409 Batch Completed") can arrive late and must be ignored.
+            # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
+            # The status of an earlier pull ("409 Batch Completed") can arrive late and must be
+            # ignored.
             if message.subject == f"{inbox}.{number}":
                 status = f"{headers['Status']} {headers.get('Description', '')}"
             return
@@ -246,17 +289,22 @@ async def _pull(connection: Connection, consumer: str, count: int, sink: Callabl
             got, status, number = 0, "", number + 1
             batch = min(_BATCH, count)
             pull = json.dumps({"batch": batch, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
-            await connection.publish(f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{number}")
+            await connection.publish(
+                f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{number}"
+            )
             while got < batch and not status:
                 woken.clear()
                 if lost:
-                    raise RequestError("the connection was lost while reading the event log", "lost")
+                    raise RequestError(
+                        "the connection was lost while reading the event log", "lost"
+                    )
                 try:
                     async with asyncio.timeout(_STALL_TIMEOUT):
                         await woken.wait()
                 except TimeoutError:
                     raise RequestError(
-                        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
+                        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log",
+                        "late",
                     ) from None
             if got == 0:
                 if status.startswith("404"):

@@ -1,4 +1,7 @@
-"""Request-reply between clients and services over core NATS. Requests are not stored in the event log."""
+"""Request-reply between clients and services over core NATS.
+
+Requests are not stored in the event log.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,9 @@ class RequestServer:
         self._connection = connection
         self.tasks = Tasks()
 
-    async def serve(self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+    async def serve(
+        self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]
+    ) -> None:
         """Register a handler for an endpoint of a service. See `Bus.serve` for details."""
         served = RequestStats(service, operation, service_subject(service, operation))
         self.served.append(served)
@@ -55,7 +60,9 @@ class RequestServer:
             try:
                 data = await handler(message.data)
             except Exception as error:  # noqa: BLE001 - returned to the requester
-                _log.error("request handler failed", service=service, operation=operation, exc_info=error)
+                _log.error(
+                    "request handler failed", service=service, operation=operation, exc_info=error
+                )
                 served.failures += 1
                 served.last_failure = f"{type(error).__name__}: {error}"[:500]
                 data, headers = b"", {_ERROR_HEADER: served.last_failure}
@@ -63,13 +70,20 @@ class RequestServer:
             try:
                 await self._connection.publish(message.reply, data, headers=headers)
             except ReknitError as error:
-                _log.warning("failed to send a reply", service=service, operation=operation, reason=str(error))
+                _log.warning(
+                    "failed to send a reply",
+                    service=service,
+                    operation=operation,
+                    reason=str(error),
+                )
 
         def on_message(message: Msg) -> None:
             if expects_reply(message):
                 self.tasks.start(reply_to(message))
 
-        await self._connection.subscribe(service_subject(service, operation), on_message, queue=service)
+        await self._connection.subscribe(
+            service_subject(service, operation), on_message, queue=service
+        )
 
 
 async def request_once(
@@ -77,7 +91,9 @@ async def request_once(
 ) -> bytes | None:
     """Send a request without retrying, and return the reply, or None if the service is not running."""
     try:
-        reply = await connection.request(service_subject(service, operation), payload, timeout=timeout)
+        reply = await connection.request(
+            service_subject(service, operation), payload, timeout=timeout
+        )
     except RequestError as problem:
         if problem.why == "nobody":
             return None
@@ -85,7 +101,9 @@ async def request_once(
     return bytes(reply.data)
 
 
-async def request(connection: Connection, service: str, operation: str, payload: bytes, timeout: float) -> bytes:
+async def request(
+    connection: Connection, service: str, operation: str, payload: bytes, timeout: float
+) -> bytes:
     """Send a request to a service and return the reply, retrying until `timeout` if the service is not running."""
     deadline = time.monotonic() + timeout
     subject = service_subject(service, operation)

@@ -18,7 +18,8 @@ from reknit.config.child_process_env import Endpoint
 from .connection import Connection, connection_id
 from .key_login import KeyLogin
 
-SPREAD = 0.3  # Seconds over which clients spread their replays of the event log after a leader election.
+# Seconds over which clients spread their replays of the event log after a leader election.
+SPREAD = 0.3
 _ACCOUNT = "REKNIT"
 _SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"
@@ -38,7 +39,9 @@ class ServerAdvisories:
         if self._system is not None:
             await self._system.close()
 
-    async def disconnects(self, endpoint: Endpoint, source: str, callback: Callable[[int, str], None]) -> bool:
+    async def disconnects(
+        self, endpoint: Endpoint, source: str, callback: Callable[[int, str], None]
+    ) -> bool:
         """Register a callback that receives the ID and name of each client that disconnects from the NATS broker."""
 
         def on_message(message: Msg) -> None:
@@ -47,7 +50,11 @@ class ServerAdvisories:
                 client, server = advisory["client"], str(advisory["server"]["id"])
                 callback(connection_id(server, int(client["id"])), str(client.get("name", "")))
             except (ValueError, KeyError, TypeError) as error:
-                _log.warning("failed to parse a NATS disconnect advisory", subject=message.subject, reason=repr(error))
+                _log.warning(
+                    "failed to parse a NATS disconnect advisory",
+                    subject=message.subject,
+                    reason=repr(error),
+                )
 
         try:
             if (system := await self._system_connection(endpoint, source)) is None:
@@ -58,7 +65,9 @@ class ServerAdvisories:
             return False
         return True
 
-    async def statistics(self, endpoint: Endpoint, source: str, within: float) -> list[dict[str, Any]]:
+    async def statistics(
+        self, endpoint: Endpoint, source: str, within: float
+    ) -> list[dict[str, Any]]:
         """Return the NATS server statistics of every broker that replies in time."""
         found: list[dict[str, Any]] = []
 
@@ -97,8 +106,9 @@ class ServerAdvisories:
 
         `at_once` is called immediately after an election, and `soon` after a random delay.
 
-        A leader that fails between storing and forwarding an event leaves that event undelivered. Clients of other
-        brokers see no disconnect, so they must reread the event log after each election.
+        A leader that fails between storing and forwarding an event leaves that event undelivered.
+        Clients of other brokers see no disconnect, so they must reread the event log after each
+        election.
         """
         if not self._connection.clustered:
             return
@@ -111,4 +121,6 @@ class ServerAdvisories:
         try:
             await self._connection.subscribe(_ELECTED, on_message)
         except Unauthorized as error:
-            _log.warning("failed to subscribe to leader elections of the event log", reason=str(error))
+            _log.warning(
+                "failed to subscribe to leader elections of the event log", reason=str(error)
+            )

@@ -8,8 +8,10 @@ from reknit.events.subjects import LEDGER_SUBJECT, ROOT, STORED_SUBJECTS
 
 from .jetstream import StoredMessage
 
-LOG_NAME = "reknit-log"  # Header of a ledger record: the incarnation of the event log that its publisher knew.
-LOG_SEQUENCE = "reknit-log-seq"  # Header of a ledger record: the latest event of that log that its publisher knew.
+# Header of a ledger record: the incarnation of the event log that its publisher knew.
+LOG_NAME = "reknit-log"
+# Header of a ledger record: the latest event of that log that its publisher knew.
+LOG_SEQUENCE = "reknit-log-seq"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +23,8 @@ class Stream:
     subjects: tuple[str, ...]
     lookup_subject: str  # Identifies the current incarnation.
     discard: str  # Whether a full stream rejects `new` messages or deletes `old` ones.
-    byte_limits: tuple[int | None, ...] = (None,)  # The stream gets the first limit that the broker can reserve.
+    # The stream gets the first limit that the broker can reserve.
+    byte_limits: tuple[int | None, ...] = (None,)
 
     @property
     def proposal(self) -> str:
@@ -41,13 +44,17 @@ LEDGER = Stream(
     description="the sample ledger of every job",
     subjects=(LEDGER_SUBJECT,),
     lookup_subject=LEDGER_SUBJECT,
-    discard="old",  # Workers would otherwise queue records without limit, and the job would show no progress.
+    # Workers would otherwise queue records without limit, and the job would show no progress.
+    discard="old",
     byte_limits=(4 << 30, 256 << 20, 16 << 20, 1 << 20),
 )
 
 
 def precedes(event: StoredMessage, record: StoredMessage) -> bool:
-    """Return whether an event precedes a ledger record. In a cluster, their timestamps come from different clocks."""
+    """Return whether an event precedes a ledger record.
+
+    In a cluster, their timestamps come from different clocks.
+    """
     known = record.headers.get(LOG_SEQUENCE, "")
     was_known_to_publisher = known.isdecimal() and event.seq <= float(known)
     return was_known_to_publisher or event.time <= record.time

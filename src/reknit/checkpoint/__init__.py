@@ -1,1 +1,4 @@
-"""Checkpoint manifests, storage, lookup and retention. Only the `formats` subpackage imports torch."""
+"""Checkpoint manifests, storage, lookup and retention.
+
+Only the `formats` subpackage imports torch.
+"""

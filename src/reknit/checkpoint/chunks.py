@@ -1,7 +1,8 @@
 """The data files of a checkpoint, of which any byte range can be verified without reading the whole file.
 
-A *chunk* is a safetensors file with a header of one page and two byte tensors. `flat` is the data, and `hashes` has the
-hash of each *block* of the data. The hash in the manifest covers the header and `hashes`, so each byte is hashed once.
+A *chunk* is a safetensors file with a header of one page and two byte tensors. `flat` is the data,
+and `hashes` has the hash of each *block* of the data. The hash in the manifest covers the header
+and `hashes`, so each byte is hashed once.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from .manifest import INDEX_NUMBER, Manifest, StoredFile, check_file, hash_file,
 
 HEADER_BYTES = PAGE  # Direct I/O needs aligned data.
 BLOCK_BYTES = 4 * 1024 * 1024
-SYNC_BYTES = 4 * BLOCK_BYTES  # One fsync of a whole large file would look like unresponsive storage.
+# One fsync of a whole large file would look like unresponsive storage.
+SYNC_BYTES = 4 * BLOCK_BYTES
 _HASH_BYTES = 16
 
 
@@ -38,14 +40,20 @@ def data_size(stored: StoredFile) -> int:
 
 
 def write_chunk(
-    path: Path, data: memoryview, synced: list[bytes], on_progress: Callable[[int], None], *, direct: bool
+    path: Path,
+    data: memoryview,
+    synced: list[bytes],
+    on_progress: Callable[[int], None],
+    *,
+    direct: bool,
 ) -> str:
     """Write a chunk file atomically and durably, and return its hash.
 
     Args:
         path: The file.
         data: Its contents.
-        synced: Receives the hash of each durable block. After an `OSError`, a call with the same list skips them.
+        synced: Receives the hash of each durable block. After an `OSError`, a call with the same
+            list skips them.
         on_progress: Receives the size of the file after each write. An exception discards the file.
         direct: See `DurableFile`.
     """
@@ -83,7 +91,10 @@ def _header(size: int) -> bytes:
 
 
 class Chunk:
-    """Reads a chunk file from a disk. Its methods are thread-safe, and raise `CheckpointError` if they fail."""
+    """Reads a chunk file from a disk.
+
+    Its methods are thread-safe, and raise `CheckpointError` if they fail.
+    """
 
     def __init__(self, path: Path, stored: StoredFile) -> None:
         self.size = data_size(stored)
@@ -102,12 +113,20 @@ class Chunk:
                 if length == self._stored.bytes:
                     file.seek(HEADER_BYTES + self.size)
                     table = file.read()
-            check_file(self._path.parent.name, self._stored, length, xxhash.xxh3_128_hexdigest(header + table))
+            check_file(
+                self._path.parent.name,
+                self._stored,
+                length,
+                xxhash.xxh3_128_hexdigest(header + table),
+            )
             self._hashes = memoryview(table)
         return self._hashes
 
     def read_block(self, start: int, target: memoryview | None = None) -> memoryview:
-        """Verify and return the block that starts at an offset in the data. `target` must have the block's size."""
+        """Verify and return the block that starts at an offset in the data.
+
+        `target` must have the block's size.
+        """
         expected = self.hashes()[start // BLOCK_BYTES * _HASH_BYTES :][:_HASH_BYTES]
         if target is None:
             target = memoryview(bytearray(min(BLOCK_BYTES, self.size - start)))
@@ -116,7 +135,8 @@ class Chunk:
             first = HEADER_BYTES + start
             last = first + target.nbytes - 1
             raise CheckpointError(
-                f"{self._name} is damaged: the block at bytes {first} to {last} does not match its hash"
+                f"{self._name} is damaged: the block at bytes {first} to {last} does not match "
+                "its hash"
             )
         return target
 
@@ -137,13 +157,20 @@ def reading(name: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CheckpointError(f"failed to read the checkpoint file {name}: {error.strerror}") from error
+        raise CheckpointError(
+            f"failed to read the checkpoint file {name}: {error.strerror}"
+        ) from error
 
 
 def verify_file(
-    path: Path, stored: StoredFile, run: Callable[[Callable[[], object]], object] = lambda read: read()
+    path: Path,
+    stored: StoredFile,
+    run: Callable[[Callable[[], object]], object] = lambda read: read(),
 ) -> None:
-    """Raise `CheckpointError` if a file differs from its manifest entry. `run` can give each read its own timeout."""
+    """Raise `CheckpointError` if a file differs from its manifest entry.
+
+    `run` can give each read its own timeout.
+    """
     if stored.number == INDEX_NUMBER:
         with reading(f"{path.parent.name}/{stored.file}"):
             run(lambda: check_file(path.parent.name, stored, *hash_file(path)))

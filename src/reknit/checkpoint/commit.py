@@ -34,22 +34,28 @@ class Superseded(CheckpointError):
 
 
 def commit(
-    root: StoragePath, draft: Manifest, event_log: str = "", on_checked: Callable[[str], None] = lambda _file: None
+    root: StoragePath,
+    draft: Manifest,
+    event_log: str = "",
+    on_checked: Callable[[str], None] = lambda _file: None,
 ) -> Manifest:
     """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
-    If the checkpoint is already committed, its existing manifest is returned. `event_log` is the caller's
-    `Bus.event_log_id`, if it is known. `on_checked` receives the name of each file that has been checked.
+    If the checkpoint is already committed, its existing manifest is returned. `event_log` is the
+    caller's `Bus.event_log_id`, if it is known. `on_checked` receives the name of each file that
+    has been checked.
 
     Raises:
-        CheckpointError: If a file is missing or has the wrong size, or another event log has taken over the job.
+        CheckpointError: If a file is missing or has the wrong size, or another event log has taken
+            over the job.
     """
     if not event_log:
         return _write(root, draft, on_checked)
     records = RunRecords(root, draft.job)
     term = records.wait_for_term(draft.run, event_log)
     manifest = _write(root, msgspec.structs.replace(draft, term=term), on_checked)
-    records.held_term(draft.run, event_log)  # A term that has begun meanwhile may have missed this manifest.
+    # A term that has begun meanwhile may have missed this manifest.
+    records.held_term(draft.run, event_log)
     return manifest
 
 
@@ -65,29 +71,36 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
     superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
     listed = list_manifests(root, draft.job, optional=superseded)
     committed = [item.manifest for item in listed if item.manifest is not None]
-    _check_order(draft, [item.manifest for item in listed if item.manifest is not None and not item.foreign])
+    _check_order(
+        draft, [item.manifest for item in listed if item.manifest is not None and not item.foreign]
+    )
     number = max((other.number for other in committed), default=0) + 1
     manifest = msgspec.structs.replace(draft, number=number, created=time.time())
     if isinstance(path, ObjectPath):
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
-        return make_durable(path, read_manifest(path))  # Another process may have committed it first.
+        # Another process may have committed it first.
+        return make_durable(path, read_manifest(path))
     assert isinstance(path, Path)
     try:
         write_manifest(path, manifest)
     except FileNotFoundError:
-        manifest = read_manifest(path)  # Another process committed it and removed our temporary file.
+        # Another process committed it and removed our temporary file.
+        manifest = read_manifest(path)
     return make_durable(path, manifest)
 
 
 def _superseded(job: Path, draft: Manifest) -> set[str]:
     """Return the directories with an earlier step than the draft's parent, or else than its run's latest checkpoint.
 
-    The draft's number does not depend on them, so a permanent I/O error in one of them must not prevent all commits.
+    The draft's number does not depend on them, so a permanent I/O error in one of them must not
+    prevent all commits.
     """
     found = [(*parsed, path) for path in job.iterdir() if (parsed := parse_directory(path.name))]
     for step, checkpoint, path in sorted(found, reverse=True):
-        is_predecessor = checkpoint == draft.parent if draft.parent else run_of(checkpoint) == draft.run
+        is_predecessor = (
+            checkpoint == draft.parent if draft.parent else run_of(checkpoint) == draft.run
+        )
         if is_predecessor and exists(path / MANIFEST):
             return {other.name for other_step, _, other in found if other_step < step}
     return set()
@@ -96,19 +109,28 @@ def _superseded(job: Path, draft: Manifest) -> set[str]:
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
     """Raise `Superseded` if a checkpoint was delayed until after a newer one was committed.
 
-    Without this check, a run would resume from the older checkpoint, because checkpoints are ordered by commit time.
+    Without this check, a run would resume from the older checkpoint, because checkpoints are
+    ordered by commit time.
     """
     if draft.after_failure and draft.has_parts:
-        return  # If the code after a loop has failed in restart mode, the next run must repeat the last iteration.
+        # If the code after a loop has failed in restart mode, the next run must repeat the last
+        # iteration.
+        return
     for other in committed:
-        if other.run == draft.run and (other.generation, other.step) > (draft.generation, draft.step):
-            raise Superseded(f"step {draft.step} is no longer needed, because step {other.step} is already saved")
+        if other.run == draft.run and (other.generation, other.step) > (
+            draft.generation,
+            draft.step,
+        ):
+            raise Superseded(
+                f"step {draft.step} is no longer needed, because step {other.step} is already saved"
+            )
 
 
 def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> None:
     """Check that all files of a checkpoint exist with the expected sizes.
 
-    For an object store, this takes one listing, plus one request for each file that the listing omits.
+    For an object store, this takes one listing, plus one request for each file that the listing
+    omits.
     """
     listed: dict[str, StoragePath] = {}
     if not isinstance(path, Path):
@@ -119,23 +141,27 @@ def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str],
             size = listed.get(stored.file, path / stored.file).stat().st_size
         except FileNotFoundError as error:
             raise CheckpointError(
-                f"{stored.file}, written by {stored.worker}, is not visible in {path} on this machine: "
-                f"{error.strerror}",
+                f"{stored.file}, written by {stored.worker}, is not visible in {path} on this "
+                f"machine: {error.strerror}",
                 hint="all nodes must see the same checkpoint directory",
             ) from error
         except OSError as error:
-            raise CheckpointError(f"failed to check {path / stored.file}: {error.strerror}") from error
+            raise CheckpointError(
+                f"failed to check {path / stored.file}: {error.strerror}"
+            ) from error
         if size != stored.bytes:
-            raise CheckpointError(f"{path / stored.file} has {size} bytes, but {stored.worker} wrote {stored.bytes}")
+            raise CheckpointError(
+                f"{path / stored.file} has {size} bytes, but {stored.worker} wrote {stored.bytes}"
+            )
         on_checked(stored.file)
 
 
 def make_durable(path: StoragePath, manifest: Manifest) -> Manifest:
     """Fsync the directories that contain a manifest, and remove leftover files from the checkpoint.
 
-    The process that created the manifest or a parent directory may have been killed before it synced the directory
-    entry. Older checkpoints may be deleted only after this call, or a power failure could lose both. Object stores need
-    no sync.
+    The process that created the manifest or a parent directory may have been killed before it
+    synced the directory entry. Older checkpoints may be deleted only after this call, or a power
+    failure could lose both. Object stores need no sync.
     """
     if isinstance(path, Path):
         for directory in (path, path.parent, path.parent.parent):

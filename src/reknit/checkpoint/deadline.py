@@ -1,7 +1,8 @@
 """Bounds the time for which a caller waits for checkpoint storage.
 
-A call to a file system that hangs cannot be interrupted. It therefore runs on a daemon thread, which the caller
-abandons at the deadline. The threads of a pool or of `asyncio.to_thread` would be joined when the process exits.
+A call to a file system that hangs cannot be interrupted. It therefore runs on a daemon thread,
+which the caller abandons at the deadline. The threads of a pool or of `asyncio.to_thread` would be
+joined when the process exits.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ def in_background(work: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Start `work` on a thread that does not keep the process from exiting."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
-    threading.Thread(target=resolve, args=(future, work), name="checkpoint-storage", daemon=True).start()
+    threading.Thread(
+        target=resolve, args=(future, work), name="checkpoint-storage", daemon=True
+    ).start()
     return future
 
 
@@ -50,7 +53,8 @@ def call_within(work: Callable[[], T], where: object, timeout: float = LISTING_T
     """Return the result of `work`, which accesses the storage at `where`.
 
     Raises:
-        StoreUnreachable: If the call takes more than `timeout` seconds. It then continues in the background.
+        StoreUnreachable: If the call takes more than `timeout` seconds. It then continues in the
+            background.
     """
     future = in_background(work)
     if not concurrent.futures.wait([future], timeout).done:
@@ -58,14 +62,19 @@ def call_within(work: Callable[[], T], where: object, timeout: float = LISTING_T
     return future.result()
 
 
-def list_within(checkpoint_dir: Path | str, job: str, timeout: float = LISTING_TIMEOUT) -> list[Listed]:
+def list_within(
+    checkpoint_dir: Path | str, job: str, timeout: float = LISTING_TIMEOUT
+) -> list[Listed]:
     """List a job's checkpoints once, for a caller that can continue without them.
 
     Raises:
-        StoreUnreachable: If the directory or object store fails, or does not respond within `timeout` seconds.
+        StoreUnreachable: If the directory or object store fails, or does not respond within
+            `timeout` seconds.
     """
     try:
-        return call_within(lambda: list_checkpoints(checkpoint_dir, job, timeout=0.0), checkpoint_dir, timeout)
+        return call_within(
+            lambda: list_checkpoints(checkpoint_dir, job, timeout=0.0), checkpoint_dir, timeout
+        )
     except CheckpointError as error:
         raise StoreUnreachable(str(error), hint=_HINT) from error
 
@@ -88,8 +97,12 @@ def call_with_retries(work: Callable[[], T], where: object, timeout: float = RET
                 raise
             if time.monotonic() >= deadline:
                 hint = f"{_HINT}; if only one checkpoint is unreadable, move its directory away"
-                raise StoreUnreachable(f"failed to access {where} for {timeout:g} s: {error}", hint=hint) from error
+                raise StoreUnreachable(
+                    f"failed to access {where} for {timeout:g} s: {error}", hint=hint
+                ) from error
             if not has_warned:
-                _log.warning("failed to access the checkpoint directory; retrying", error=str(error))
+                _log.warning(
+                    "failed to access the checkpoint directory; retrying", error=str(error)
+                )
             has_warned = True
         time.sleep(min(RETRY_PAUSE, timeout))

@@ -1,7 +1,7 @@
 """Deletes checkpoints from a disk or an object store.
 
-Only files that the manifest lists or that match reknit's naming scheme are deleted. A directory that contains other
-files is kept.
+Only files that the manifest lists or that match reknit's naming scheme are deleted. A directory
+that contains other files is kept.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from .storage import StoragePath, exists
 def has_manifest(path: StoragePath) -> bool:
     """Return whether a checkpoint is committed, even if another machine has only just committed it."""
     if isinstance(path, Path):
-        # Opening a directory makes an NFS client revalidate the names that it has cached as missing.
+        # Opening a directory makes an NFS client revalidate the names that it has cached as
+        # missing.
         for directory in (path.parent, path):
             with contextlib.suppress(FileNotFoundError):
                 os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
@@ -58,7 +59,9 @@ def remove_leftover_files(path: StoragePath, keep: set[str] | frozenset[str]) ->
         name = file.name
         stem = name.removeprefix(".").removesuffix(TEMP_SUFFIX).rpartition(".")[0]
         temporary = (
-            name.startswith(".") and name.endswith(TEMP_SUFFIX) and (is_checkpoint_file(stem) or stem == MANIFEST)
+            name.startswith(".")
+            and name.endswith(TEMP_SUFFIX)
+            and (is_checkpoint_file(stem) or stem == MANIFEST)
         )
         if temporary or (is_checkpoint_file(name) and name not in keep):
             file.unlink(missing_ok=True)

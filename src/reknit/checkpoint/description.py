@@ -9,11 +9,16 @@ import msgspec
 from .skeleton import SavedOptimizer
 
 LOOPS = "state.loop"
-"""The reserved name under which the values that belong to the loop position are saved in a snapshot."""
+"""The reserved name under which the values that belong to the loop position are saved in a
+snapshot.
+"""
 
 
 class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata of a tensor, or of one rank's DTensor shard. The order of the fields is stored in checkpoints."""
+    """The metadata of a tensor, or of one rank's DTensor shard.
+
+    The order of the fields is stored in checkpoints.
+    """
 
     path: str  # For example, `optimizer.state.0.exp_avg`.
     dtype: str
@@ -27,14 +32,16 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     global_offset: tuple[int, ...] = ()
     declared_index: int = -1  # Among the tensors that were in a declared container from the start.
     sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
-    device_checksum: bool = False  # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
+    # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
+    device_checksum: bool = False
     device_offset: int = 0  # The index of the device, relative to that of `Items.accelerator()`.
 
 
 class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
     """The ranks that together hold one replica of the DTensors that have a certain mesh and placements."""
 
-    splits: tuple[tuple[int, int], ...]  # The tensor dimension and the number of chunks, with the coarsest split first.
+    # The tensor dimension and the number of chunks, with the coarsest split first.
+    splits: tuple[tuple[int, int], ...]
     ranks: tuple[int, ...]  # In the row-major order of the splits.
 
 
@@ -42,17 +49,22 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """The tensor metadata, non-tensor state and loop position of one rank."""
 
     tensors: tuple[StoredTensor, ...]
-    items: dict[str, Any]  # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
+    # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
+    items: dict[str, Any]
     position: bytes = b""  # An encoded `frames.Position`.
     parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
     grids: dict[str, ShardGrid] = {}  # By `StoredTensor.sharded_like`.
-    aliases: dict[str, int] = {}  # The further paths of tied DTensors. A rank with an empty shard stores each path.
+    # The further paths of tied DTensors. A rank with an empty shard stores each path.
+    aliases: dict[str, int] = {}
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
-    configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
+    # The Hugging Face configuration files of each module.
+    configurations: dict[str, dict[str, str]] = {}
     optimizers: dict[str, SavedOptimizer] = {}
     conditions: dict[str, str] = {}  # See `verification/conditions.py`.
-    tolerated: dict[str, int] = {}  # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
-    is_finite: bool = True  # Whether all other tensors of modules and optimizers are finite, on all ranks.
+    # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
+    tolerated: dict[str, int] = {}
+    # Whether all other tensors of modules and optimizers are finite, on all ranks.
+    is_finite: bool = True
 
     @property
     def has_shards(self) -> bool:

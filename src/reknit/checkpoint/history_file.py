@@ -2,7 +2,8 @@
 
     <checkpoint_dir>/<job>/run-records/00000001.change
 
-The files are numbered without gaps and never modified, so that a reader depends neither on a listing nor on a cache.
+The files are numbered without gaps and never modified, so that a reader depends neither on a
+listing nor on a cache.
 """
 
 from __future__ import annotations
@@ -26,9 +27,13 @@ def change_path(job_directory: StoragePath, number: int) -> StoragePath:
 
 
 def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
-    """Return the changes of all runs of a job, oldest first. Raise `CheckpointError` if one is unreadable."""
+    """Return the changes of all runs of a job, oldest first.
+
+    Raise `CheckpointError` if one is unreadable.
+    """
     if isinstance(job_directory, Path):
-        # Opening a directory makes an NFS client revalidate the names that it has cached as missing.
+        # Opening a directory makes an NFS client revalidate the names that it has cached as
+        # missing.
         with contextlib.suppress(OSError):
             next((job_directory / RUN_RECORDS).iterdir(), None)
     changes: list[RecordedChange] = []
@@ -43,5 +48,8 @@ def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
         except MALFORMED as error:
             raise CheckpointError(
                 f"the record of a rollback or skip, {path}, is damaged: {error}",
-                hint="restore the file, or delete it and the later .change files, and request those changes again",
+                hint=(
+                    "restore the file, or delete it and the later .change files, and request "
+                    "those changes again"
+                ),
             ) from error

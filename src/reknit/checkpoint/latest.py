@@ -17,16 +17,20 @@ from .storage import StoragePath, is_outage
 T = TypeVar("T")
 
 
-def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False, after: str = "") -> list[Listed]:
+def candidates(
+    listed: Sequence[Listed], *, run: str = "", resume: bool = False, after: str = ""
+) -> list[Listed]:
     """Return the checkpoints that a run may start from, latest first and unreadable ones last.
 
-    A run's own checkpoints always precede those of the runs that it was resumed from. An earlier run may still be
-    training under another launcher, and its later checkpoints must not replace this run's progress.
+    A run's own checkpoints always precede those of the runs that it was resumed from. An earlier
+    run may still be training under another launcher, and its later checkpoints must not replace
+    this run's progress.
 
     Args:
         listed: All checkpoints of the job.
         run: The ID of the run, or an empty string for a new run that resumes an earlier one.
-        resume: Whether to include the checkpoints of the run `after` and of the runs that it was resumed from.
+        resume: Whether to include the checkpoints of the run `after` and of the runs that it was
+            resumed from.
         after: The ID of the run to resume. Default: the run that wrote the latest checkpoint.
 
     Raises:
@@ -35,38 +39,61 @@ def candidates(listed: Sequence[Listed], *, run: str = "", resume: bool = False,
     known = [item for item in listed if not item.foreign]
     manifests = [item.manifest for item in known if item.manifest is not None]
     # An abandoned checkpoint may be the only link from a run to the runs that it was resumed from.
-    manifests += [item.manifest for item in listed if item.is_abandoned and item.manifest is not None]
+    manifests += [
+        item.manifest for item in listed if item.is_abandoned and item.manifest is not None
+    ]
     written = {manifest.run for manifest in manifests}
-    runs, include_unknown = frozenset({run}), False
+    runs = frozenset({run})
+    include_unknown = False
     if resume or not run:
-        # A run whose manifests are all unreadable may be the latest. Include it, so that the problem is reported.
+        # A run whose manifests are all unreadable may be the latest. Include it, so that the
+        # problem is reported.
         include_unknown = not after
         after = after or (manifests[0].run if manifests else run)
         runs = ancestry(manifests, run) | ancestry(manifests, after)
     usable = [
-        item for item in known if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
+        item
+        for item in known
+        if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
     ]
     check_formats(usable, runs if manifests else None)
-    depth = {run_id: len(ancestry(manifests, run_id)) for run_id in runs & set(map(run_of_listed, usable))}
+    depth = {
+        run_id: len(ancestry(manifests, run_id))
+        for run_id in runs & set(map(run_of_listed, usable))
+    }
     return sorted(
-        usable, key=lambda item: (item.manifest is None, (owner := run_of_listed(item)) != run, -depth.get(owner, 0))
+        usable,
+        key=lambda item: (
+            item.manifest is None,
+            (owner := run_of_listed(item)) != run,
+            -depth.get(owner, 0),
+        ),
     )
 
 
 def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
-    """Return the checkpoint of a step among a result of `candidates`. Raise `UsageError` if there is none."""
+    """Return the checkpoint of a step among a result of `candidates`.
+
+    Raise `UsageError` if there is none.
+    """
     manifests = [item.manifest for item in usable if item.manifest is not None]
     for manifest in manifests:
         if manifest.step == step and manifest.finite:
             return manifest
-    steps = ", ".join(map(str, sorted({manifest.step for manifest in manifests if manifest.finite})))
+    steps = ", ".join(
+        map(str, sorted({manifest.step for manifest in manifests if manifest.finite}))
+    )
     raise UsageError(
-        f"the run has no usable checkpoint of step {step}", hint=f"steps with a usable checkpoint: {steps or 'none'}"
+        f"the run has no usable checkpoint of step {step}",
+        hint=f"steps with a usable checkpoint: {steps or 'none'}",
     )
 
 
 def check_formats(listed: Sequence[Listed], runs: Container[str] | None) -> None:
-    """Raise `UnsupportedFormat` if one of `runs` has a checkpoint of another format. None stands for all runs."""
+    """Raise `UnsupportedFormat` if one of `runs` has a checkpoint of another format.
+
+    None stands for all runs.
+    """
     for item in listed:
         if item.format_error is not None and (runs is None or run_of_listed(item) in runs):
             raise item.format_error
@@ -86,22 +113,33 @@ def read_latest(
     `read` receives a local directory. Checkpoints in an object store are downloaded first.
 
     Returns:
-        The result of `read` (None if there are no checkpoints), and the reasons why newer checkpoints were skipped.
+        The result of `read` (None if there are no checkpoints), and the reasons why newer
+        checkpoints were skipped.
 
     Raises:
-        CheckpointError: If checkpoints exist but none is usable, so that a run never silently starts from scratch. Also
-            raised if the run `after` is to be resumed but has no checkpoint.
+        CheckpointError: If checkpoints exist but none is usable, so that a run never silently
+            starts from scratch. Also raised if the run `after` is to be resumed but has no
+            checkpoint.
         StoreUnreachable: If an outage of the directory or object store prevents listing or reading.
     """
-    return _read_latest(checkpoint_dir, job, lambda path: read(fetch(path)), run=run, resume=resume, after=after)
+    return _read_latest(
+        checkpoint_dir, job, lambda path: read(fetch(path)), run=run, resume=resume, after=after
+    )
 
 
 def _read_latest(
-    checkpoint_dir: Path | str, job: str, read: Callable[[StoragePath], T], *, run: str, resume: bool, after: str
+    checkpoint_dir: Path | str,
+    job: str,
+    read: Callable[[StoragePath], T],
+    *,
+    run: str,
+    resume: bool,
+    after: str,
 ) -> tuple[T | None, tuple[str, ...]]:
     stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
     listed = candidates(stored, run=run, resume=resume, after=after)
-    skipped = [item.problem for item in listed if item.problem]  # Their age is unknown, so report them all.
+    # Their age is unknown, so report them all.
+    skipped = [item.problem for item in listed if item.problem]
     non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
     if valid := [item for item in listed if item not in non_finite and not item.problem]:
         # A checkpoint with NaN or Inf weights is used only as a last resort.
@@ -117,19 +155,25 @@ def _read_latest(
             raise  # The checkpoint is not damaged, so falling back to an older one would be wrong.
         except ReknitError as error:
             if is_outage(error):
-                raise StoreUnreachable(str(error), hint="check that the checkpoint storage is available") from error
+                raise StoreUnreachable(
+                    str(error), hint="check that the checkpoint storage is available"
+                ) from error
             skipped.append(str(error))
     if skipped:
         raise CheckpointError(
             f"job {job} has no usable checkpoint: " + "; ".join(skipped),
-            hint="repair or remove the damaged checkpoints, resume another run with --resume RUN, or use a different "
-            "job name",
+            hint=(
+                "repair or remove the damaged checkpoints, resume another run with --resume RUN, "
+                "or use a different job name"
+            ),
         )
     if resume and after:
         raise CheckpointError(
             f"failed to resume run {after}: it has no checkpoint in {checkpoint_dir}",
-            hint="check that all nodes share that directory; if another launch of this job has deleted the "
-            "checkpoints, pass --resume latest",
+            hint=(
+                "check that all nodes share that directory; if another launch of this job has "
+                "deleted the checkpoints, pass --resume latest"
+            ),
         )
     return None, ()
 
@@ -144,15 +188,20 @@ def read_latest_on_all_ranks(
     resume: bool = False,
     after: str = "",
 ) -> tuple[T | None, tuple[str, ...]]:
-    """Like `read_latest`, but load the latest checkpoint that every rank can read. All ranks must call this function.
+    """Like `read_latest`, but load the latest checkpoint that every rank can read.
 
-    Nothing is downloaded in advance, so that `read` can restrict itself to the files that its rank needs.
+    All ranks must call this function.
 
-    If a file is damaged in an object store, the node that wrote it may still have an intact copy in its local cache.
-    The ranks therefore compare their choices with `all_gather`, which returns the argument of each rank.
+    Nothing is downloaded in advance, so that `read` can restrict itself to the files that its rank
+    needs.
+
+    If a file is damaged in an object store, the node that wrote it may still have an intact copy in
+    its local cache. The ranks therefore compare their choices with `all_gather`, which returns the
+    argument of each rank.
 
     Raises:
-        CheckpointError: If only some ranks find a checkpoint, and in the same cases as `read_latest`.
+        CheckpointError: If only some ranks find a checkpoint, and in the same cases as
+            `read_latest`.
     """
     rejected: set[str] = set()
 
@@ -162,7 +211,9 @@ def read_latest_on_all_ranks(
         return path.name, read(path)
 
     while True:
-        found, skipped = _read_latest(checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after)
+        found, skipped = _read_latest(
+            checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after
+        )
         names = set(all_gather(found[0] if found is not None else ""))
         if len(names) == 1:
             return found[1] if found is not None else None, skipped

@@ -1,8 +1,10 @@
-"""Groups checkpoints into lineages. A lineage is a run together with the runs that it was resumed from.
+"""Groups checkpoints into lineages.
 
-A job that was restarted from scratch has several lineages, and the last one written is not necessarily the one to
-resume. The lineage is therefore chosen once and recorded in the job submission. Checkpoints of other lineages are never
-used in its place.
+A lineage is a run together with the runs that it was resumed from.
+
+A job that was restarted from scratch has several lineages, and the last one written is not
+necessarily the one to resume. The lineage is therefore chosen once and recorded in the job
+submission. Checkpoints of other lineages are never used in its place.
 """
 
 from __future__ import annotations
@@ -38,8 +40,11 @@ def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
     parents: dict[str, set[str]] = {}
     for manifest in manifests:
         if manifest.parent:
-            parents.setdefault(manifest.run, set()).update([run_of(manifest.parent), *manifest.earlier_runs])
-    found, pending = {run}, [run]
+            parents.setdefault(manifest.run, set()).update(
+                [run_of(manifest.parent), *manifest.earlier_runs]
+            )
+    found = {run}
+    pending = [run]
     while pending:
         new = parents.get(pending.pop(), set()) - found
         found |= new
@@ -64,11 +69,12 @@ def group_lineages(manifests: Sequence[Manifest]) -> list[Lineage]:
 def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
     """Return the checkpoint lineage (sequence of resumed runs) to resume from, or None if there are no checkpoints.
 
-    The lineage ends with the run `requested`, or by default with the run that saved the latest checkpoint.
+    The lineage ends with the run `requested`, or by default with the run that saved the latest
+    checkpoint.
 
     Raises:
-        UsageError: If the requested run has no checkpoint. Also raised if no run was requested and an older lineage has
-            trained further than the latest one.
+        UsageError: If the requested run has no checkpoint. Also raised if no run was requested and
+            an older lineage has trained further than the latest one.
     """
     found = group_lineages(manifests)
     if requested:
@@ -80,7 +86,8 @@ def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> L
     if further:
         choices = "; ".join(str(lineage) for lineage in (latest, *further))
         raise UsageError(
-            f"--resume latest is ambiguous for job {job!r}: an earlier run has trained further than the latest run",
+            f"--resume latest is ambiguous for job {job!r}: an earlier run has trained further "
+            "than the latest run",
             hint=f"select a run with --resume RUN: {choices}",
         )
     return latest
@@ -90,5 +97,8 @@ def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Line
     own = [manifest for manifest in manifests if manifest.run == requested]
     if not own:
         known = "; ".join(str(lineage) for lineage in group_lineages(manifests)) or "none"
-        raise UsageError(f"job {job!r} has no checkpoint of run {requested!r}", hint=f"runs with checkpoints: {known}")
+        raise UsageError(
+            f"job {job!r} has no checkpoint of run {requested!r}",
+            hint=f"runs with checkpoints: {known}",
+        )
     return Lineage(requested, max(own, key=lambda m: m.number), ancestry(manifests, requested))

@@ -1,12 +1,15 @@
-"""The local cache for checkpoints in an object store. Files are written here first and then uploaded.
+"""The local cache for checkpoints in an object store.
+
+Files are written here first and then uploaded.
 
     <state directory>/copies/<address>/<job>/step-00000120-<id>/
         …                 the checkpoint's files; those written by other nodes are downloaded on first use
         not-uploaded      marks a checkpoint that is complete locally but is not in the store yet
     <state directory>/copies/<address>/<job>/newest      the highest checkpoint number seen in the store
 
-The cache lets a run resume from a checkpoint that was never uploaded. The store is authoritative: a local-only
-checkpoint is used only on this machine, and only if the store has no checkpoint from a later generation of that run.
+The cache lets a run resume from a checkpoint that was never uploaded. The store is authoritative: a
+local-only checkpoint is used only on this machine, and only if the store has no checkpoint from a
+later generation of that run.
 """
 
 from __future__ import annotations
@@ -48,7 +51,8 @@ NOT_UPLOADED = "not-uploaded"
 HIGHEST_NUMBER_FILE = "newest"
 PRIVATE = 0o700  # The same permissions as a job's directory in the state directory.
 CONCURRENT_TRANSFERS = 4  # Maximum number of concurrent uploads or downloads.
-_DOWNLOAD_BYTES = 17 * 1024 * 1024  # The size of a request. A chunk of the minimum size needs only one.
+# The size of a request. A chunk of the minimum size needs only one.
+_DOWNLOAD_BYTES = 17 * 1024 * 1024
 
 
 def local_directory(checkpoint_dir: Path | str) -> Path:
@@ -57,7 +61,9 @@ def local_directory(checkpoint_dir: Path | str) -> Path:
     if not is_address(text):
         return Path(text)
     text = text.rstrip("/")
-    name = f"{re.sub(r'[^A-Za-z0-9.]+', '-', text)[:80]}-{xxhash.xxh3_64_hexdigest(text.encode())[:8]}"
+    name = (
+        f"{re.sub(r'[^A-Za-z0-9.]+', '-', text)[:80]}-{xxhash.xxh3_64_hexdigest(text.encode())[:8]}"
+    )
     return Home.at(os.environ.get("REKNIT_HOME", "")).root / "copies" / name
 
 
@@ -66,7 +72,9 @@ def cached_directory(path: StoragePath) -> Path:
     return local_directory(str(path.parent.parent)) / path.parent.name / path.name
 
 
-def list_checkpoints(checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT) -> list[Listed]:
+def list_checkpoints(
+    checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT
+) -> list[Listed]:
     """List a job's committed checkpoints, latest first, including those that have not been uploaded yet.
 
     Raises:
@@ -79,20 +87,29 @@ def list_checkpoints(checkpoint_dir: Path | str, job: str, *, timeout: float = R
         return listed
     stored_names = {item.path.name for item in listed}
     _record_highest_number(
-        local_directory(checkpoint_dir) / job, max((one.manifest.number for one in listed if one.manifest), default=0)
+        local_directory(checkpoint_dir) / job,
+        max((one.manifest.number for one in listed if one.manifest), default=0),
     )
-    own = [item for item in list_manifests(local_directory(checkpoint_dir), job) if item.path.name not in stored_names]
-    return sorted([*listed, *(item for item in own if _is_usable_local(item, listed))], key=recency_key)
+    own = [
+        item
+        for item in list_manifests(local_directory(checkpoint_dir), job)
+        if item.path.name not in stored_names
+    ]
+    return sorted(
+        [*listed, *(item for item in own if _is_usable_local(item, listed))], key=recency_key
+    )
 
 
 def _is_usable_local(own: Listed, listed: list[Listed]) -> bool:
     """Return whether a checkpoint in the local cache was never uploaded and can still be used to resume.
 
-    The checkpoint is obsolete if the same run has uploaded another checkpoint after a later membership change.
+    The checkpoint is obsolete if the same run has uploaded another checkpoint after a later
+    membership change.
     """
     if own.manifest is None or not (own.path / NOT_UPLOADED).exists():
         return False
-    run, generation = own.manifest.run, own.manifest.generation
+    run = own.manifest.run
+    generation = own.manifest.generation
     later = (item.manifest for item in listed if item.manifest is not None)
     return not any(manifest.run == run and manifest.generation > generation for manifest in later)
 
@@ -118,7 +135,9 @@ def fetch(path: StoragePath) -> Path:
         write_manifest(local, manifest)
         (local / NOT_UPLOADED).unlink(missing_ok=True)
     except OSError as error:
-        raise StoreUnreachable(f"failed to download {path} to {local}: {error.strerror or error}") from error
+        raise StoreUnreachable(
+            f"failed to download {path} to {local}: {error.strerror or error}"
+        ) from error
     return local
 
 
@@ -131,7 +150,9 @@ def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
         make_directory(local, PRIVATE)
         _fetch_file(path, local, stored)
     except OSError as error:
-        raise StoreUnreachable(f"failed to download {path} to {local}: {error.strerror or error}") from error
+        raise StoreUnreachable(
+            f"failed to download {path} to {local}: {error.strerror or error}"
+        ) from error
     return local / stored.file
 
 
@@ -146,22 +167,28 @@ def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
             while data := remote.read_range(file.written, _DOWNLOAD_BYTES):
                 file.write(data)
         except FileNotFoundError as error:
-            raise CheckpointError(f"{path.name}/{stored.file} is missing from {path.parent.parent}") from error
+            raise CheckpointError(
+                f"{path.name}/{stored.file} is missing from {path.parent.parent}"
+            ) from error
         verify_file(file.temp, stored)
 
 
 def commit_locally(address: str, draft: Manifest) -> None:
     """Commit a checkpoint in the local cache before it is uploaded, if all its files are on this machine.
 
-    This lets the run resume from the checkpoint even if the upload to the object store never completes.
+    This lets the run resume from the checkpoint even if the upload to the object store never
+    completes.
     """
     local = local_directory(address) / draft.job / draft.directory
     if (local / MANIFEST).exists() or not _is_complete(local, draft):
         return
     (local / NOT_UPLOADED).touch()
-    # Reuse the store's highest number. The checkpoint then sorts after the stored ones by generation and step, and
-    # before any that the store commits later.
-    write_manifest(local, msgspec.structs.replace(draft, number=_highest_number(local.parent), created=time.time()))
+    # Reuse the store's highest number. The checkpoint then sorts after the stored ones by
+    # generation and step, and before any that the store commits later.
+    write_manifest(
+        local,
+        msgspec.structs.replace(draft, number=_highest_number(local.parent), created=time.time()),
+    )
 
 
 def mark_uploaded(address: str, manifest: Manifest) -> None:
@@ -191,7 +218,9 @@ def _highest_number(job: Path) -> int:
 
 def _is_complete(local: Path, manifest: Manifest) -> bool:
     try:
-        return all((local / stored.file).stat().st_size == stored.bytes for stored in manifest.files)
+        return all(
+            (local / stored.file).stat().st_size == stored.bytes for stored in manifest.files
+        )
     except FileNotFoundError:
         return False
 
@@ -202,13 +231,17 @@ def prune_cache(job: Path, keep: int) -> None:
     A checkpoint that was never uploaded is kept until its own run has `keep` newer ones.
     """
     per_run: Counter[str] = Counter()
-    with contextlib.suppress(FileNotFoundError):  # Another worker on this node is cleaning up concurrently.
-        found = [(path.stat().st_mtime, path) for path in job.iterdir() if parse_directory(path.name)]
+    # Another worker on this node is cleaning up concurrently.
+    with contextlib.suppress(FileNotFoundError):
+        found = [
+            (path.stat().st_mtime, path) for path in job.iterdir() if parse_directory(path.name)
+        ]
         for position, (_, path) in enumerate(sorted(found, reverse=True)):
             run = run_of((parse_directory(path.name) or (0, ""))[1])
             per_run[run] += 1
             if position >= keep and (per_run[run] > keep or not (path / NOT_UPLOADED).exists()):
-                (path / MANIFEST).unlink(missing_ok=True)  # First, so that a partial copy is never loaded.
+                # First, so that a partial copy is never loaded.
+                (path / MANIFEST).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
 
 

@@ -21,17 +21,24 @@ T = TypeVar("T")
 JobLocation = tuple[str, str]
 """The checkpoint root directory or object store URL, and the job name."""
 LATEST = "latest"
-_HINT = "a run saves a checkpoint when it finishes or is stopped; for periodic ones, pass --checkpoint-every-seconds 60"
+_HINT = (
+    "a run saves a checkpoint when it finishes or is stopped; for periodic ones, pass "
+    "--checkpoint-every-seconds 60"
+)
 
 
-def find(reference: str, read: Callable[[Path], T], job: Callable[[], JobLocation]) -> tuple[T, tuple[str, ...]]:
+def find(
+    reference: str, read: Callable[[Path], T], job: Callable[[], JobLocation]
+) -> tuple[T, tuple[str, ...]]:
     """Find the checkpoint that `reference` names, and load it with the function `read`.
 
     Args:
-        reference: `latest`, a checkpoint ID, a step number, or the path or URL of a checkpoint or a job. A job resolves
-            to its latest checkpoint.
-        read: Receives the checkpoint's local directory. If it rejects the latest checkpoint, the next one is tried.
-        job: Returns the job's checkpoint directory and name. It is called only if `reference` is not a path or URL.
+        reference: `latest`, a checkpoint ID, a step number, or the path or URL of a checkpoint or a
+            job. A job resolves to its latest checkpoint.
+        read: Receives the checkpoint's local directory. If it rejects the latest checkpoint, the
+            next one is tried.
+        job: Returns the job's checkpoint directory and name. It is called only if `reference` is
+            not a path or URL.
 
     Returns:
         The result of `read`, and the reasons why newer checkpoints were skipped.
@@ -76,11 +83,13 @@ def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
     return valid[0]
 
 
-def _parse_reference(reference: str, job: Callable[[], JobLocation]) -> Path | tuple[JobLocation, str]:
+def _parse_reference(
+    reference: str, job: Callable[[], JobLocation]
+) -> Path | tuple[JobLocation, str]:
     """Parse a checkpoint argument from the user, such as a path, a URL, an ID or `latest`.
 
-    Returns either the checkpoint's local directory, or the location of a job and the name to look up among its
-    checkpoints.
+    Returns either the checkpoint's local directory, or the location of a job and the name to look
+    up among its checkpoints.
     """
     if is_address(reference):
         above, _, name = reference.rstrip("/").rpartition("/")
@@ -93,11 +102,13 @@ def _parse_reference(reference: str, job: Callable[[], JobLocation]) -> Path | t
         return directory if (directory / MANIFEST).exists() else (_locate_job(directory), LATEST)
     if reference != LATEST and not reference.isdecimal() and directory.is_file():
         raise UsageError(
-            f"{directory} is a file, not a checkpoint", hint="read it with torch.load or safetensors.torch.load_file"
+            f"{directory} is a file, not a checkpoint",
+            hint="read it with torch.load or safetensors.torch.load_file",
         )
     if "/" in reference:
         raise UsageError(
-            f"no such directory: {directory}", hint="list a job's checkpoints with `reknit checkpoints ls`"
+            f"no such directory: {directory}",
+            hint="list a job's checkpoints with `reknit checkpoints ls`",
         )
     return job(), reference
 
@@ -105,8 +116,14 @@ def _parse_reference(reference: str, job: Callable[[], JobLocation]) -> Path | t
 def _find_by_name(location: JobLocation, reference: str) -> Listed:
     listed = [item for item in list_checkpoints(*location) if item.is_visible]
     names = [parse_directory(item.path.name) or (0, "") for item in listed]
-    found = [item for item, (_, name) in zip(listed, names, strict=True) if reference in (name, item.path.name)]
-    found = found or [item for item, (step, _) in zip(listed, names, strict=True) if reference == str(step)]
+    found = [
+        item
+        for item, (_, name) in zip(listed, names, strict=True)
+        if reference in (name, item.path.name)
+    ]
+    found = found or [
+        item for item, (step, _) in zip(listed, names, strict=True) if reference == str(step)
+    ]
     found = [item for item in found if not item.is_abandoned] or found
     if len(found) != 1:
         choices = [
@@ -116,7 +133,9 @@ def _find_by_name(location: JobLocation, reference: str) -> Listed:
         ]
         what = f"{len(found)} checkpoints" if found else "no checkpoint"
         hint = f"available checkpoints: {format_names(choices, 10)}" if choices else _HINT
-        raise UsageError(f"job {location[1]} has {what} matching {reference!r} in {location[0]}", hint=hint)
+        raise UsageError(
+            f"job {location[1]} has {what} matching {reference!r} in {location[0]}", hint=hint
+        )
     return found[0]
 
 
@@ -127,7 +146,8 @@ def _no_checkpoint_error(location: JobLocation) -> UsageError:
 def _locate_job(directory: Path) -> JobLocation:
     """Return the checkpoint root and the job name for a directory that the user passed in place of a checkpoint.
 
-    The directory can be a job's state directory, a job's checkpoint directory, or the value of `--checkpoint-dir`.
+    The directory can be a job's state directory, a job's checkpoint directory, or the value of
+    `--checkpoint-dir`.
     """
     known = JobDirectory(directory)
     if known.run_file.is_file():
@@ -144,7 +164,8 @@ def _locate_job(directory: Path) -> JobLocation:
         listed = list_checkpoints(str(directory.parent), directory.name)
         if listed and all(item.foreign for item in listed):
             raise UsageError(
-                f"{directory} contains checkpoints of a job whose name differs from the directory name",
+                f"{directory} contains checkpoints of a job whose name differs from the directory "
+                "name",
                 hint="rename the directory to the job's name, or pass a checkpoint's path: "
                 f"{max(str(item.path) for item in listed)}",
             )
@@ -154,7 +175,8 @@ def _locate_job(directory: Path) -> JobLocation:
         return str(directory), jobs[0]
     hint = f"pass the directory of one job: {format_names(sorted(jobs), 10)}" if jobs else _HINT
     raise UsageError(
-        f"{directory} contains {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}", hint=hint
+        f"{directory} contains {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}",
+        hint=hint,
     )
 
 

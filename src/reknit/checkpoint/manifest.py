@@ -7,9 +7,10 @@
         pinned                                  optional empty file that exempts the checkpoint from retention
         step-record                             optional digests of the following steps; see `step_record`
 
-There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the highest `number`,
-which counts a job's checkpoints in commit order. The step cannot be used because a run may roll back, and the time
-cannot be used because clocks differ. The `lineage` module determines which runs' checkpoints are eligible.
+There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the
+highest `number`, which counts a job's checkpoints in commit order. The step cannot be used because
+a run may roll back, and the time cannot be used because clocks differ. The `lineage` module
+determines which runs' checkpoints are eligible.
 """
 
 from __future__ import annotations
@@ -42,11 +43,15 @@ _FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safete
 
 
 class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One file of a checkpoint. It is stored as an array, because a manifest may list thousands of files."""
+    """One file of a checkpoint.
+
+    It is stored as an array, because a manifest may list thousands of files.
+    """
 
     number: int  # Chunk number, or `INDEX_NUMBER` for the index.
     bytes: int  # File size.
-    hash: str  # Hexadecimal XXH3-128 hash of the index, or of the header and block hashes of a chunk.
+    # Hexadecimal XXH3-128 hash of the index, or of the header and block hashes of a chunk.
+    hash: str
     worker: str  # The worker that wrote the file.
 
     @property
@@ -66,8 +71,9 @@ class BestCheckpoint(msgspec.Struct, frozen=True):
 class Manifest(Part, frozen=True):
     """The metadata of a committed checkpoint, as stored in its `manifest.json`.
 
-    To add a field, declare it with a default, so that older checkpoints still load, and set it in `draft_manifest`. The
-    stored names must never change. To rename an attribute, keep its name with `msgspec.field(name=...)`.
+    To add a field, declare it with a default, so that older checkpoints still load, and set it in
+    `draft_manifest`. The stored names must never change. To rename an attribute, keep its name with
+    `msgspec.field(name=...)`.
     """
 
     checkpoint: str  # Checkpoint ID, unique within the job.
@@ -83,7 +89,9 @@ class Manifest(Part, frozen=True):
     generation: int = 0  # The membership generation in which the checkpoint was taken.
     chain: int = 0  # Rolling hash of the all-reduce results up to the last committed step.
     verified_steps: int = 0
-    """The number of steps, from step 0 on, whose sample ledger records were checked when the checkpoint was saved."""
+    """The number of steps, from step 0 on, whose sample ledger records were checked when the
+    checkpoint was saved.
+    """
     parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
     workers: int = 0  # Number of workers that held this state, or 0 if unknown.
     bytes: int = 0  # Total size of all files.
@@ -91,17 +99,26 @@ class Manifest(Part, frozen=True):
     finite: bool = True  # False if any weight is NaN or Inf.
     measured: Mapping[str, float] = msgspec.field(default_factory=dict)
     """The value of the `--keep-best` metric, if this exact state was evaluated."""
-    steps_before_spikes: tuple[int, ...] = ()  # Retention keeps the latest checkpoint up to each of these steps.
-    normal_loss_step: int | None = None  # The same for the last normal loss, which a spike may yet follow.
-    has_parts: bool = False  # True in restart mode, whose data is the concatenation of the ranks' parts.
-    after_failure: bool = False  # True if a failing job wrote it from its last snapshot, which may hold the cause.
+    # Retention keeps the latest checkpoint up to each of these steps.
+    steps_before_spikes: tuple[int, ...] = ()
+    # The same for the last normal loss, which a spike may yet follow.
+    normal_loss_step: int | None = None
+    # True in restart mode, whose data is the concatenation of the ranks' parts.
+    has_parts: bool = False
+    # True if a failing job wrote it from its last snapshot, which may hold the cause.
+    after_failure: bool = False
     requires: tuple[str, ...] = ()
-    """The directories of the earlier trainings' final checkpoints, which a resume from this checkpoint also reads."""
-    earlier_runs: tuple[str, ...] = ()  # The runs that `run` was resumed from, even if their checkpoints are deleted.
-    regular_ancestor: str | None = None  # The ID of the latest earlier checkpoint that counts toward `--keep`.
+    """The directories of the earlier trainings' final checkpoints, which a resume from this
+    checkpoint also reads.
+    """
+    # The runs that `run` was resumed from, even if their checkpoints are deleted.
+    earlier_runs: tuple[str, ...] = ()
+    # The ID of the latest earlier checkpoint that counts toward `--keep`.
+    regular_ancestor: str | None = None
     best_ancestor: BestCheckpoint | None = None  # The best earlier checkpoint of the lineage.
     ends_training: bool = False  # Restart mode: whether this is the final state of a training.
-    term: int | None = None  # The term in which the checkpoint was committed, or None if the run had none.
+    # The term in which the checkpoint was committed, or None if the run had none.
+    term: int | None = None
     format: int = FORMAT  # Version of the checkpoint format.
 
     @property
@@ -161,7 +178,8 @@ def draft_manifest(
 ) -> Manifest:
     """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
 
-    The fields `number` and `created` are assigned at commit time. Each optional argument applies to one mode.
+    The fields `number` and `created` are assigned at commit time. Each optional argument applies to
+    one mode.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
     schedule = known_schedule(terms)
@@ -214,11 +232,13 @@ class Listed:
     path: StoragePath  # The checkpoint's directory.
     manifest: Manifest | None  # None if the manifest cannot be read.
     problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
-    foreign: bool = False  # True if the checkpoint belongs to a different job, is late, or is abandoned.
+    # True if the checkpoint belongs to a different job, is late, or is abandoned.
+    foreign: bool = False
     pinned: bool = False  # True if the checkpoint is exempt from retention.
     is_late: bool = False  # True if the checkpoint was committed after its term.
     is_abandoned: bool = False  # True if a rollback has returned to an earlier checkpoint.
-    format_error: UnsupportedFormat | None = None  # The error to raise if a run needs this checkpoint.
+    # The error to raise if a run needs this checkpoint.
+    format_error: UnsupportedFormat | None = None
 
     @property
     def is_visible(self) -> bool:
@@ -229,14 +249,18 @@ class Listed:
 def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
     """Return the ID of a checkpoint, given the generation of its snapshot and a number that is unique within it.
 
-    `saver` distinguishes each attempt to save that snapshot without the script, because the workers may write it too.
+    `saver` distinguishes each attempt to save that snapshot without the script, because the workers
+    may write it too.
     """
     suffix = "" if saver is None else f"s{saver}"
     return f"{run}-g{generation}n{number}{suffix}"
 
 
 def final_checkpoint_id(run: str, generation: int, step: int, writers: Sequence[str]) -> str:
-    """Return the ID under which `writers` save the final state of a ring. It changes if one of them is lost."""
+    """Return the ID under which `writers` save the final state of a ring.
+
+    It changes if one of them is lost.
+    """
     return f"{checkpoint_id(run, generation, step)}end{xxhash.xxh32_hexdigest(' '.join(writers).encode())}"
 
 
@@ -288,7 +312,11 @@ def chunk_file(chunk: int, worker: str) -> str:
 
     If `chunk` is `INDEX_NUMBER`, the name of the index file is returned.
     """
-    return f"index-{worker}.msgpack" if chunk == INDEX_NUMBER else f"chunk-{chunk:05d}-{worker}.safetensors"
+    return (
+        f"index-{worker}.msgpack"
+        if chunk == INDEX_NUMBER
+        else f"chunk-{chunk:05d}-{worker}.safetensors"
+    )
 
 
 def is_checkpoint_file(name: str) -> bool:
@@ -304,8 +332,8 @@ def file_numbers(chunks: int) -> range:
 def assign(numbers: Iterable[int], workers: Sequence[str]) -> dict[str, tuple[int, ...]]:
     """Divide a checkpoint's files evenly among the workers, and return the file numbers that each worker writes.
 
-    Each worker gets a contiguous range, and the first worker also writes the index file. The result is deterministic,
-    so the workers can compute it independently.
+    Each worker gets a contiguous range, and the first worker also writes the index file. The result
+    is deterministic, so the workers can compute it independently.
     """
     if not workers:
         raise CheckpointError("no worker is available to write the checkpoint")
@@ -351,19 +379,26 @@ def decode_manifest(data: bytes) -> Manifest:
         raise CheckpointError(f"{MANIFEST} does not list the index and each chunk exactly once")
     for stored in manifest.files:
         if not is_checkpoint_file(stored.file):
-            raise CheckpointError(f"{MANIFEST} lists {stored.file!r}, which is not a valid checkpoint file name")
+            raise CheckpointError(
+                f"{MANIFEST} lists {stored.file!r}, which is not a valid checkpoint file name"
+            )
     return manifest
 
 
 def _check_format(found: int) -> None:
-    message = f"the checkpoint has format {found}, but this version of reknit reads only format {FORMAT}"
+    message = (
+        f"the checkpoint has format {found}, but this version of reknit reads only format {FORMAT}"
+    )
     if found > FORMAT:
         raise UnsupportedFormat(message, hint="upgrade reknit")
     if found < FORMAT:
         raise UnsupportedFormat(
             message,
-            hint="add --resume never to start at step 0. To keep the weights, run `reknit checkpoints export` with the "
-            "version of reknit that wrote them, and pass the result to --init-from",
+            hint=(
+                "add --resume never to start at step 0. To keep the weights, run `reknit "
+                "checkpoints export` with the version of reknit that wrote them, and pass the "
+                "result to --init-from"
+            ),
         )
 
 
@@ -374,11 +409,16 @@ def write_manifest(path: Path, manifest: Manifest) -> None:
 
 
 def read_manifest(path: StoragePath) -> Manifest:
-    """Read a checkpoint's manifest. Raise `CheckpointError` if it is missing, damaged or in the wrong directory."""
+    """Read a checkpoint's manifest.
+
+    Raise `CheckpointError` if it is missing, damaged or in the wrong directory.
+    """
     try:
         manifest = decode_manifest((path / MANIFEST).read_bytes())
     except OSError as error:
-        raise CheckpointError(f"{path.name}: failed to read {MANIFEST} ({error.strerror})") from error
+        raise CheckpointError(
+            f"{path.name}: failed to read {MANIFEST} ({error.strerror})"
+        ) from error
     except CheckpointError as error:
         raise CheckpointError(f"invalid checkpoint {path.name}: {error}") from error
     except UnsupportedFormat as error:
@@ -388,14 +428,19 @@ def read_manifest(path: StoragePath) -> Manifest:
     return manifest
 
 
-def list_manifests(checkpoint_dir: StoragePath, job: str, *, optional: Container[str] = ()) -> list[Listed]:
-    """List a job's committed checkpoints, latest first. Those with an unreadable manifest come last.
+def list_manifests(
+    checkpoint_dir: StoragePath, job: str, *, optional: Container[str] = ()
+) -> list[Listed]:
+    """List a job's committed checkpoints, latest first.
 
-    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are omitted. So are the
-    directories named in `optional` if they cannot be read.
+    Those with an unreadable manifest come last.
+
+    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are
+    omitted. So are the directories named in `optional` if they cannot be read.
 
     Raises:
-        CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear missing or damaged.
+        CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear
+            missing or damaged.
     """
     directory = checkpoint_dir / job
     try:
@@ -418,7 +463,9 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
             if name not in optional:
                 raise
     if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
-        highest = max((item.manifest.number for item in listed if item.manifest is not None), default=0)
+        highest = max(
+            (item.manifest.number for item in listed if item.manifest is not None), default=0
+        )
         late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]
         listed += [_read(path, job) for path in late if (path / MANIFEST).exists()]
     changes = read_changes(directory) if listed else []
@@ -431,7 +478,10 @@ def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Liste
         return item
     for change in changes:
         if change.abandons(
-            run=manifest.run, generation=manifest.generation, step=manifest.step, number=manifest.number
+            run=manifest.run,
+            generation=manifest.generation,
+            step=manifest.step,
+            number=manifest.number,
         ):
             problem = f"the run was rolled back to step {change.event.request.rollback_to}"
             return dataclasses.replace(item, problem=problem, foreign=True, is_abandoned=True)
@@ -475,7 +525,11 @@ def was_committed_late(path: StoragePath, manifest: Manifest) -> bool:
 def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:
     """Return a sort key that orders checkpoints latest first, with unreadable ones last."""
     m = listed.manifest
-    return (0, -m.number, -m.generation, -m.step, m.checkpoint) if m else (1, 0, 0, 0, listed.path.name)
+    return (
+        (0, -m.number, -m.generation, -m.step, m.checkpoint)
+        if m
+        else (1, 0, 0, 0, listed.path.name)
+    )
 
 
 def hash_file(path: Path) -> tuple[int, str]:

@@ -1,11 +1,13 @@
 """Access to checkpoints in an object store that fsspec supports, such as `s3://bucket/prefix` or `gs://bucket`.
 
-Credentials, endpoint and region come from the store's own library (environment variables, configuration files or the
-machine's role) and from fsspec's configuration (`FSSPEC_S3_ENDPOINT_URL`, `~/.config/fsspec`).
+Credentials, endpoint and region come from the store's own library (environment variables,
+configuration files or the machine's role) and from fsspec's configuration
+(`FSSPEC_S3_ENDPOINT_URL`, `~/.config/fsspec`).
 
-A missing object raises `FileNotFoundError`. Every other failure raises `StoreUnreachable`, which is deliberately not an
-`OSError`: callers treat an unreadable file as damaged and fall back to an older checkpoint, which must not happen
-because of a network outage. Transient errors are retried with exponential backoff until a timeout expires.
+A missing object raises `FileNotFoundError`. Every other failure raises `StoreUnreachable`, which is
+deliberately not an `OSError`: callers treat an unreadable file as damaged and fall back to an older
+checkpoint, which must not happen because of a network outage. Transient errors are retried with
+exponential backoff until a timeout expires.
 """
 
 from __future__ import annotations
@@ -26,7 +28,11 @@ RETRY_TIMEOUT = 120.0
 """Seconds for which an object store operation is retried before it fails."""
 _WARN_AFTER = 5.0  # Seconds of failed attempts before a warning is logged.
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
-_OPTIONS = {"s3": {"config_kwargs": {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}}}
+_OPTIONS = {
+    "s3": {
+        "config_kwargs": {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
+    }
+}
 _log = log.get("checkpoint")
 
 
@@ -51,7 +57,8 @@ class ObjectPath:
         self._filesystem = filesystem  # The fsspec file system.
         self._path = path  # The URL without its scheme, as fsspec expects it.
         self._timeout = timeout
-        self.st_size = -1  # Size of the object in bytes, or -1 until a listing or `stat` provides it.
+        # Size of the object in bytes, or -1 until a listing or `stat` provides it.
+        self.st_size = -1
         self.name = path.rpartition("/")[2]
 
     @classmethod
@@ -66,15 +73,22 @@ class ObjectPath:
             filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:
             extra = _EXTRAS.get(scheme)
-            hint = f"pip install 'reknit[{extra}]'" if extra else f"install the package that fsspec requires: {error}"
+            hint = (
+                f"pip install 'reknit[{extra}]'"
+                if extra
+                else f"install the package that fsspec requires: {error}"
+            )
             raise UsageError(
-                f"storing checkpoints in {address} requires a library that is not installed", hint=hint
+                f"storing checkpoints in {address} requires a library that is not installed",
+                hint=hint,
             ) from error
         except ValueError as error:
             raise UsageError(
-                f"invalid object store URL {address}: {error}", hint="use a local directory or an s3:// or gs:// URL"
+                f"invalid object store URL {address}: {error}",
+                hint="use a local directory or an s3:// or gs:// URL",
             ) from error
-        filesystem.retries = 1  # This class retries. Nested retries would hide an outage for minutes.
+        # This class retries. Nested retries would hide an outage for minutes.
+        filesystem.retries = 1
         return cls(address, filesystem, path, timeout)
 
     def __str__(self) -> str:
@@ -91,12 +105,15 @@ class ObjectPath:
         return hash(self._address)
 
     def __truediv__(self, name: str, /) -> ObjectPath:
-        return ObjectPath(f"{self._address}/{name}", self._filesystem, f"{self._path}/{name}", self._timeout)
+        return ObjectPath(
+            f"{self._address}/{name}", self._filesystem, f"{self._path}/{name}", self._timeout
+        )
 
     @property
     def parent(self) -> ObjectPath:
         """The path without its last component."""
-        address, path = self._address.rpartition("/")[0], self._path.rpartition("/")[0]
+        address = self._address.rpartition("/")[0]
+        path = self._path.rpartition("/")[0]
         return ObjectPath(address, self._filesystem, path, self._timeout)
 
     def stat(self) -> ObjectPath:
@@ -114,7 +131,10 @@ class ObjectPath:
         return True
 
     def iterdir(self) -> Iterator[ObjectPath]:
-        """Yield the paths under this prefix in the object store. The listing may not reflect recent changes."""
+        """Yield the paths under this prefix in the object store.
+
+        The listing may not reflect recent changes.
+        """
         for entry in self._call("ls", self._path, detail=True):
             path = str(entry["name"]).rstrip("/")
             if path != self._path:
@@ -128,7 +148,8 @@ class ObjectPath:
 
     def read_range(self, start: int, size: int) -> bytes:
         """Download a byte range of the object. The result is shorter if the object ends earlier."""
-        end = min(start + size, self.stat().st_size)  # The store's error for an invalid range would be retried.
+        # The store's error for an invalid range would be retried.
+        end = min(start + size, self.stat().st_size)
         if start >= end:
             return b""
         return bytes(self._call("cat_file", self._path, start=start, end=end))
@@ -139,10 +160,13 @@ class ObjectPath:
         return len(data)
 
     def create(self, data: bytes) -> bool:
-        """Upload `data` to this path unless an object exists there. Return False if one exists with different contents.
+        """Upload `data` to this path unless an object exists there.
 
-        A conditional write (`If-None-Match`) ensures that only one concurrent writer succeeds. With object stores that
-        lack conditional writes, the method only checks for the object before writing.
+        Return False if one exists with different contents.
+
+        A conditional write (`If-None-Match`) ensures that only one concurrent writer succeeds. With
+        object stores that lack conditional writes, the method only checks for the object before
+        writing.
         """
         if not self.exists():
             try:
@@ -153,7 +177,8 @@ class ObjectPath:
             except (TypeError, NotImplementedError):  # The library or store has no conditional put.
                 self.write_bytes(data)
                 return True
-        return self.read_bytes() == data  # Equal if our own earlier attempt succeeded but its reply was lost.
+        # Equal if our own earlier attempt succeeded but its reply was lost.
+        return self.read_bytes() == data
 
     def unlink(self, missing_ok: bool = False) -> None:
         """Delete the object at this path from the object store."""
@@ -164,19 +189,28 @@ class ObjectPath:
                 raise
 
     def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
-        started, pause, warned = time.monotonic(), 0.2, False
+        started = time.monotonic()
+        pause = 0.2
+        warned = False
         while True:
             try:
                 return self._call_once(method, *args, **kwargs)
             except _TransientError as error:
                 elapsed = time.monotonic() - started
                 if elapsed >= self._timeout:
-                    hint = "check that the store is available and that its address and region are correct"
-                    raise StoreUnreachable(f"{self._address} cannot be reached: {error}", hint=hint) from error
+                    hint = (
+                        "check that the store is available and that its address and region are "
+                        "correct"
+                    )
+                    raise StoreUnreachable(
+                        f"{self._address} cannot be reached: {error}", hint=hint
+                    ) from error
                 if elapsed > _WARN_AFTER and not warned:
                     warned = True
                     _log.warning(
-                        "the object store is not responding; retrying", address=self._address, error=str(error)
+                        "the object store is not responding; retrying",
+                        address=self._address,
+                        error=str(error),
                     )
             time.sleep(min(pause * random.uniform(0.5, 1.5), self._timeout))
             pause = min(2 * pause, 10.0)
@@ -193,24 +227,31 @@ class ObjectPath:
                 if "mode" in kwargs:
                     raise
                 raise StoreUnreachable(
-                    f"the object store at {self._address} does not support a required operation: {text}",
+                    f"the object store at {self._address} does not support a required operation: "
+                    f"{text}",
                     hint="use a local directory or an s3:// or gs:// URL",
                 ) from error
             if isinstance(error, FileNotFoundError) and "bucket does not exist" not in text.lower():
                 raise FileNotFoundError(errno.ENOENT, "no such object", self._address) from error
             if isinstance(error, FileNotFoundError):
                 hint = "create the bucket or correct its name"
-            elif "Credential" in type(error).__name__:  # Such as NoCredentialsError or DefaultCredentialsError.
+            elif "Credential" in type(error).__name__:
+                # Such as NoCredentialsError or DefaultCredentialsError.
                 hint = (
-                    "provide credentials as for the store's own tools: environment variables such as "
-                    "AWS_ACCESS_KEY_ID, a configuration file, or a role"
+                    "provide credentials as for the store's own tools: environment variables "
+                    "such as AWS_ACCESS_KEY_ID, a configuration file, or a role"
                 )
             elif isinstance(error, PermissionError):
-                hint = "the credentials need permission to list, read, write and delete objects at this address"
+                hint = (
+                    "the credentials need permission to list, read, write and delete objects at "
+                    "this address"
+                )
             elif getattr(error, "errno", None) == errno.ENOSYS:
                 raise NotImplementedError(text) from error
             elif "precondition" in text.lower():
                 raise FileExistsError(errno.EEXIST, text, self._address) from error
             else:
                 raise _TransientError(text) from error
-            raise StoreUnreachable(f"failed to access {self._address}: {text}", hint=hint) from error
+            raise StoreUnreachable(
+                f"failed to access {self._address}: {text}", hint=hint
+            ) from error

@@ -1,4 +1,6 @@
-"""Derives the layout of the whole state from the parts that the ranks of restart mode have saved. This module is pure.
+"""Derives the layout of the whole state from the parts that the ranks of restart mode have saved.
+
+This module is pure.
 
 The work grows with ranks times tensors, so neither a commit nor a resume does it.
 """
@@ -26,7 +28,10 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields of a part's header that describe its bytes. See `worker/state/snapshots/parts.py`."""
+    """The fields of a part's header that describe its bytes.
+
+    See `worker/state/snapshots/parts.py`.
+    """
 
     slices: tuple[Slice, ...] = ()  # The last one includes the description.
     description_offset: int = 0
@@ -49,7 +54,9 @@ class Segments:
         slices = []
         part_start = 0
         for part in parts:
-            slices += [(one.segment, one.start, one.size, part_start + one.offset) for one in part.slices]
+            slices += [
+                (one.segment, one.start, one.size, part_start + one.offset) for one in part.slices
+            ]
             part_start += part.size
         self.starts: dict[int, int] = {}
         self.bounds = [0]
@@ -62,8 +69,12 @@ class Segments:
 
 def build_layout(first: Description, others: Iterable[Description], segments: Segments) -> Layout:
     """Return the layout of rank 0's state in the concatenated segments, with the shards of the other ranks."""
-    shards = [{(one.global_offset, one.shape): _entry(one, one, segments.starts)} for one in first.tensors]
-    sharded = {stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like}
+    shards = [
+        {(one.global_offset, one.shape): _entry(one, one, segments.starts)} for one in first.tensors
+    ]
+    sharded = {
+        stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like
+    }
     checksums = {_unsharded_checksums(first)}
     for description in others:
         if description.has_shards:
@@ -72,7 +83,10 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
             if stored.sharded_like and (index := sharded.get(stored.path)) is not None:
                 entry = _entry(stored, first.tensors[index], segments.starts)
                 shards[index].setdefault((stored.global_offset, stored.shape), entry)
-    entries = sorted((entry for own in shards for entry in own.values()), key=lambda entry: (entry.offset, entry.size))
+    entries = sorted(
+        (entry for own in shards for entry in own.values()),
+        key=lambda entry: (entry.offset, entry.size),
+    )
     numbers = {id(entry): number for number, entry in enumerate(entries)}
     tensors = [
         SavedTensor(
@@ -89,7 +103,10 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
 
 
 def _entry(shard: StoredTensor, first: StoredTensor, segment_starts: Mapping[int, int]) -> Entry:
-    """Return the entry of a shard. To save memory, it shares its path with the `first` shard of its tensor."""
+    """Return the entry of a shard.
+
+    To save memory, it shares its path with the `first` shard of its tensor.
+    """
     # No rank stores a slice of a shared segment that has only empty shards.
     start = segment_starts[shard.segment] if shard.size else segment_starts.get(shard.segment, 0)
     return Entry(first.path, shard.dtype, shard.shape, start + shard.offset, shard.size)

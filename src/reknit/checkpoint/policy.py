@@ -1,17 +1,20 @@
-"""The checkpoint policy: how often a run saves, and which checkpoints it keeps. All functions are pure.
+"""The checkpoint policy: how often a run saves, and which checkpoints it keeps.
 
-The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that are protected with
-`reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count toward n, and is kept only while it is the
-latest of all. The same holds for a checkpoint that a failing job wrote from its last snapshot. The final checkpoint of
-an earlier training of the script is kept for as long as a remaining checkpoint requires it. The policy also keeps one
-checkpoint from before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
+All functions are pure.
 
-Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run under an old job name
-therefore never deletes what an unrelated run saved.
+The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that
+are protected with `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count
+toward n, and is kept only while it is the latest of all. The same holds for a checkpoint that a
+failing job wrote from its last snapshot. The final checkpoint of an earlier training of the script
+is kept for as long as a remaining checkpoint requires it. The policy also keeps one checkpoint from
+before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
 
-The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `max:accuracy`. It names a metric of
-`ring.evaluate`, optionally prefixed with the name of the evaluation: `val_loss` is the metric `loss` of the evaluation
-`val`. In restart mode, it names a metric of `reknit.log`.
+Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run
+under an old job name therefore never deletes what an unrelated run saved.
+
+The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `max:accuracy`. It
+names a metric of `ring.evaluate`, optionally prefixed with the name of the evaluation: `val_loss`
+is the metric `loss` of the evaluation `val`. In restart mode, it names a metric of `reknit.log`.
 """
 
 from __future__ import annotations
@@ -36,13 +39,19 @@ def snapshot_interval(cost: float) -> float:
 
 
 def passed_multiple(step: int, previous: int, interval: int) -> bool:
-    """Return whether a multiple of ``interval`` is in the range ``(previous, step]``. An interval of 0 has none."""
+    """Return whether a multiple of ``interval`` is in the range ``(previous, step]``.
+
+    An interval of 0 has none.
+    """
     return interval > 0 and step // interval > previous // interval
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CheckpointSchedule:
-    """The intervals at which a run saves checkpoints, in both modes. Zero means that an interval is not set."""
+    """The intervals at which a run saves checkpoints, in both modes.
+
+    Zero means that an interval is not set.
+    """
 
     every_steps: int = 0
     every_seconds: float = 0.0
@@ -63,7 +72,8 @@ class CheckpointSchedule:
 
         Args:
             step: The number of completed steps.
-            previous_step: The step of the latest checkpoint that was started, even if it has failed.
+            previous_step: The step of the latest checkpoint that was started, even if it has
+                failed.
             elapsed: The seconds since then.
             requested_step: The minimum step of the latest request.
         """
@@ -79,7 +89,10 @@ def metric_of(goal: str) -> str:
 def value_of(goal: str, evaluation: str, means: Mapping[str, float]) -> float | None:
     """Return the value of the `--keep-best` metric in an evaluation's results, or None if missing or not finite."""
     wanted = metric_of(goal)
-    found = next((v for k, v in means.items() if wanted in (k, f"{evaluation}_{k}", f"{evaluation}/{k}")), math.nan)
+    found = next(
+        (v for k, v in means.items() if wanted in (k, f"{evaluation}_{k}", f"{evaluation}/{k}")),
+        math.nan,
+    )
     return found if wanted and math.isfinite(found) else None
 
 
@@ -89,7 +102,11 @@ def best(goal: str, manifests: Iterable[Manifest]) -> str:
     In case of a tie, the earliest checkpoint is selected.
     """
     metric = metric_of(goal)
-    known = [(_cost(goal, m.measured[metric]), m.number, m.checkpoint) for m in manifests if metric in m.measured]
+    known = [
+        (_cost(goal, m.measured[metric]), m.number, m.checkpoint)
+        for m in manifests
+        if metric in m.measured
+    ]
     return min(known)[2] if known else ""
 
 
@@ -103,7 +120,10 @@ def latest_regular(manifest: Manifest) -> str | None:
 
 
 def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
-    """Return the best among a checkpoint and its ancestors since `goal` was set. The earliest one wins a tie."""
+    """Return the best among a checkpoint and its ancestors since `goal` was set.
+
+    The earliest one wins a tie.
+    """
     known = _best_ancestors(goal, [manifest])
     if manifest.finite and (value := manifest.measured.get(metric_of(goal))) is not None:
         known.append(BestCheckpoint(goal, manifest.checkpoint, value))
@@ -111,7 +131,11 @@ def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
 
 
 def _best_ancestors(goal: str, manifests: Iterable[Manifest]) -> list[BestCheckpoint]:
-    return [one.best_ancestor for one in manifests if one.best_ancestor is not None and one.best_ancestor.goal == goal]
+    return [
+        one.best_ancestor
+        for one in manifests
+        if one.best_ancestor is not None and one.best_ancestor.goal == goal
+    ]
 
 
 def find_deletable(
@@ -121,19 +145,23 @@ def find_deletable(
 
     Args:
         listed: The job's checkpoints, latest first.
-        run: The current run. Only its checkpoints and those that it was resumed from are considered.
+        run: The current run. Only its checkpoints and those that it was resumed from are
+            considered.
         keep: Number of latest checkpoints to keep. At least one is kept.
         goal: The value of `--keep-best`. The best checkpoint by that metric is also kept.
         keep_every: The value of `--keep-every` in seconds, or 0 if it is not set.
     """
     keep = max(1, keep)
     own = [
-        (item, item.manifest) for item in listed if item.manifest is not None and not item.problem and not item.foreign
+        (item, item.manifest)
+        for item in listed
+        if item.manifest is not None and not item.problem and not item.foreign
     ]
     runs = ancestry([manifest for _, manifest in own], run)
     related = [manifest for _, manifest in own if manifest.run in runs]
     lineage = _lineage_checkpoints(related, run)
-    # A protected checkpoint of an earlier run must expire eventually, although no chain of parents leads to it.
+    # A protected checkpoint of an earlier run must expire eventually, although no chain of parents
+    # leads to it.
     linked = [manifest for manifest in related if manifest.checkpoint in lineage]
     lineage |= _before_spikes(linked, related, keep)
     lineage |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
@@ -141,7 +169,11 @@ def find_deletable(
     own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
     regular = [manifest.checkpoint for _, manifest in own if manifest.is_regular]
     kept = {manifest.checkpoint for _, manifest in own[:1]} | set(regular[:keep])
-    kept |= {manifest.best_ancestor.checkpoint for manifest in other_branches if manifest.best_ancestor is not None}
+    kept |= {
+        manifest.best_ancestor.checkpoint
+        for manifest in other_branches
+        if manifest.best_ancestor is not None
+    }
     kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
     kept |= _before_spikes([manifest for _, manifest in own[:1]], related, keep)
     kept |= _first_of_intervals(related, keep_every)
@@ -157,7 +189,9 @@ def find_deletable(
 
 def latest_up_to(manifests: Iterable[Manifest], step: int) -> Manifest | None:
     """Return the latest checkpoint with finite weights and at most `step` steps, given a lineage, latest first."""
-    return next((manifest for manifest in manifests if manifest.finite and manifest.step <= step), None)
+    return next(
+        (manifest for manifest in manifests if manifest.finite and manifest.step <= step), None
+    )
 
 
 def find_kept_for_spikes(listed: Sequence[Listed]) -> set[str]:
@@ -165,20 +199,33 @@ def find_kept_for_spikes(listed: Sequence[Listed]) -> set[str]:
     manifests = [item.manifest for item in listed if item.manifest is not None and not item.problem]
     kept: set[str] = set()
     for lineage in group_lineages(manifests):
-        kept |= _before_spikes([lineage.latest], [one for one in manifests if one.run in lineage.runs], keep=1)
+        kept |= _before_spikes(
+            [lineage.latest], [one for one in manifests if one.run in lineage.runs], keep=1
+        )
     return kept
 
 
-def _before_spikes(protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int) -> set[str]:
+def _before_spikes(
+    protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int
+) -> set[str]:
     """Return the checkpoints that the manifests in `protectors` reserve for a rollback after a loss spike."""
     steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
     if keep > 1:  # With `--keep 1`, this precaution would permanently double the disk usage.
-        steps |= {manifest.normal_loss_step for manifest in protectors if manifest.normal_loss_step is not None}
-    return {found.checkpoint for step in steps if (found := latest_up_to(lineage, step)) is not None}
+        steps |= {
+            manifest.normal_loss_step
+            for manifest in protectors
+            if manifest.normal_loss_step is not None
+        }
+    return {
+        found.checkpoint for step in steps if (found := latest_up_to(lineage, step)) is not None
+    }
 
 
 def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]:
-    """Return the first checkpoint of each interval. The intervals are fixed, so a deletion does not shift them."""
+    """Return the first checkpoint of each interval.
+
+    The intervals are fixed, so a deletion does not shift them.
+    """
     if not seconds:
         return set()
     first: dict[float, str] = {}
@@ -190,14 +237,21 @@ def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]
 
 def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set[str]:
     manifests = [item.manifest for item in listed if item.manifest is not None and not item.foreign]
-    return {name for manifest in manifests if manifest.checkpoint not in without for name in manifest.requires}
+    return {
+        name
+        for manifest in manifests
+        if manifest.checkpoint not in without
+        for name in manifest.requires
+    }
 
 
 def _obsolete_late(
     listed: Sequence[Listed], lineage: Sequence[Manifest], run: str
 ) -> Iterable[tuple[StoragePath, Manifest, str]]:
     """Yield the checkpoints that were committed after their term, once the run has saved a later state."""
-    latest = next((manifest for manifest in lineage if manifest.run == run and manifest.finite), None)
+    latest = next(
+        (manifest for manifest in lineage if manifest.run == run and manifest.finite), None
+    )
     if latest is None:
         return
     runs = ancestry(lineage, run)
@@ -205,7 +259,10 @@ def _obsolete_late(
         late = item.manifest
         if late is None or not item.is_late or item.pinned or late.run not in runs:
             continue
-        may_be_committed_again = late.run == run and (late.generation, late.step) >= (latest.generation, latest.step)
+        may_be_committed_again = late.run == run and (late.generation, late.step) >= (
+            latest.generation,
+            latest.step,
+        )
         if not may_be_committed_again:
             yield item.path, late, "it was committed after its term"
 
@@ -218,10 +275,16 @@ def find_expired_abandoned(
     runs = ancestry(manifests, run)
     usable = [item.manifest for item in listed if item.manifest is not None and not item.problem]
     numbers = [manifest.number for manifest in usable if manifest.run in runs and manifest.finite]
-    required = _required_directories(listed, without=set())  # By a run that has branched off before the rollback.
+    # By a run that has branched off before the rollback.
+    required = _required_directories(listed, without=set())
     for item in listed:
         abandoned = item.manifest
-        if abandoned is None or not item.is_abandoned or item.pinned or abandoned.directory in required:
+        if (
+            abandoned is None
+            or not item.is_abandoned
+            or item.pinned
+            or abandoned.directory in required
+        ):
             continue
         is_expired = sum(number > abandoned.number for number in numbers) >= max(1, keep)
         if is_expired and not runs.isdisjoint(ancestry(manifests, abandoned.run)):
@@ -231,7 +294,11 @@ def find_expired_abandoned(
 def _reason_to_delete(manifest: Manifest, keep: int) -> str:
     if not manifest.finite:
         return "its weights are not finite"
-    return "it was written after a failure" if manifest.after_failure else f"older than the latest {keep}"
+    return (
+        "it was written after a failure"
+        if manifest.after_failure
+        else f"older than the latest {keep}"
+    )
 
 
 def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
@@ -241,7 +308,9 @@ def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
     for lineage in group_lineages(own):
         if not directories.isdisjoint(lineage.latest.requires):
             return lineage.run
-        if [one.checkpoint for one in own if one.finite and one.run in lineage.runs] == [checkpoint]:
+        if [one.checkpoint for one in own if one.finite and one.run in lineage.runs] == [
+            checkpoint
+        ]:
             return lineage.run
     return ""
 

@@ -11,11 +11,13 @@ from .object_store import ObjectPath
 from .storage import StoragePath, exists
 
 
-def write_record(path: StoragePath, data: bytes, *, overwrite: bool, require_links: bool = False) -> None:
+def write_record(
+    path: StoragePath, data: bytes, *, overwrite: bool, require_links: bool = False
+) -> None:
     """Write a file atomically. Without `overwrite`, an existing file is left unchanged.
 
-    Some file systems, such as mounted buckets, have no hard links, so two simultaneous calls can both create the file.
-    With `require_links`, such a file system causes an `OSError` instead.
+    Some file systems, such as mounted buckets, have no hard links, so two simultaneous calls can
+    both create the file. With `require_links`, such a file system causes an `OSError` instead.
     """
     if isinstance(path, ObjectPath):
         write = path.write_bytes if overwrite else path.create
@@ -23,7 +25,8 @@ def write_record(path: StoragePath, data: bytes, *, overwrite: bool, require_lin
         return
     assert isinstance(path, Path)
     make_directory(path.parent)
-    # Launchers in different containers can have the same PID, so the temporary name must not depend on it.
+    # Launchers in different containers can have the same PID, so the temporary name must not depend
+    # on it.
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     with DurableFile(draft) as file:
         file.write(data)

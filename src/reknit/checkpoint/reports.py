@@ -2,8 +2,9 @@
 
     <checkpoint_dir>/<job>/step-00000120-<id>/.reports/<writer>.json
 
-The reports have their own directory, so that the committer can poll for them without listing all chunks. They need not
-survive a power failure, and the checkpoint service removes them after the commit.
+The reports have their own directory, so that the committer can poll for them without listing all
+chunks. They need not survive a power failure, and the checkpoint service removes them after the
+commit.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class Report(msgspec.Struct, frozen=True):
     writer: str
     files: tuple[StoredFile, ...]
     finite: bool  # False if a weight in these files is NaN or Inf.
-    fingerprint: int  # Identifies the whole state, and must be equal in all reports of a checkpoint.
+    # Identifies the whole state, and must be equal in all reports of a checkpoint.
+    fingerprint: int
 
 
 def write_report(checkpoint: StoragePath, report: Report) -> None:
@@ -48,13 +50,21 @@ def write_report(checkpoint: StoragePath, report: Report) -> None:
 def list_reports(checkpoint: StoragePath) -> set[str]:
     """Return the writers that have reported. The result may omit recent reports.
 
-    Poll with this function instead of `read_report`, because NFS clients remember that a name did not exist.
+    Poll with this function instead of `read_report`, because NFS clients remember that a name did
+    not exist.
     """
-    return {path.name.removesuffix(_SUFFIX) for path in _files(checkpoint) if path.name.endswith(_SUFFIX)}
+    return {
+        path.name.removesuffix(_SUFFIX)
+        for path in _files(checkpoint)
+        if path.name.endswith(_SUFFIX)
+    }
 
 
 def read_report(checkpoint: StoragePath, writer: str) -> Report | None:
-    """Return a writer's report, or None if it does not exist. Raise `CheckpointError` if it is damaged."""
+    """Return a writer's report, or None if it does not exist.
+
+    Raise `CheckpointError` if it is damaged.
+    """
     path = _path(checkpoint, writer)
     try:
         return msgspec.json.decode(path.read_bytes(), type=Report)

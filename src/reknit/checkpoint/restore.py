@@ -38,7 +38,9 @@ class Restored:
 
 
 class CheckpointReader:
-    """Reads any tensor of a checkpoint. The constructor reads or derives the index, but reads no tensor data.
+    """Reads any tensor of a checkpoint.
+
+    The constructor reads or derives the index, but reads no tensor data.
 
     Raises:
         CheckpointError: If a file is missing or damaged.
@@ -50,14 +52,16 @@ class CheckpointReader:
         self.manifest = self._data.manifest
         encoded = self._data.read_index_file()
         try:
-            self.index = self._derive_index(encoded) if self.manifest.has_parts else Index.decode(encoded)
+            self.index = (
+                self._derive_index(encoded) if self.manifest.has_parts else Index.decode(encoded)
+            )
         except (StateError, WireError) as error:
             name = f"{path.name}/{self.manifest.index.file}"
             raise CheckpointError(f"invalid checkpoint index {name}: {error}") from error
         if not 0 <= self.index.layout.total <= self._data.size:
             raise CheckpointError(
-                f"{path.name}: the index declares {self.index.layout.total} bytes, which does not match the size of "
-                "the chunks"
+                f"{path.name}: the index declares {self.index.layout.total} bytes, which does not "
+                "match the size of the chunks"
             )
 
     def read(self, offset: int, target: memoryview) -> None:
@@ -78,27 +82,37 @@ class CheckpointReader:
             data = memoryview(bytearray(min(part.description_size, self._data.size)))
             self._data.read_unverified(starts[rank] + part.description_offset, data, download=False)
             if xxhash.xxh3_64_intdigest(data) != part.description_digest:
-                self._data.read(starts[rank] + part.description_offset, data)  # Its error names the file.
-                raise CheckpointError(f"{self._data.path.name}: the metadata of rank {rank} is damaged")
+                # Its error names the file.
+                self._data.read(starts[rank] + part.description_offset, data)
+                raise CheckpointError(
+                    f"{self._data.path.name}: the metadata of rank {rank} is damaged"
+                )
             return data
 
         def decode(data: memoryview) -> Description:
             return msgpack_codec.decode(data, Description)
 
         first = decode(read_description(0))
-        is_replicated = not first.has_shards and len({part.replicated_digest for part in parts}) == 1
+        is_replicated = (
+            not first.has_shards and len({part.replicated_digest for part in parts}) == 1
+        )
         others = () if is_replicated else range(1, len(parts))
         self._segments = Segments(parts)
         with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
-            layout = build_layout(first, map(decode, pool.map(read_description, others)), self._segments)
+            layout = build_layout(
+                first, map(decode, pool.map(read_description, others)), self._segments
+            )
         layout.check()
         return Index(layout=layout)
 
 
-def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None) -> Restored:
+def read_checkpoint(
+    path: Path, wanted: Callable[[Layout], Sequence[Entry]] | None = None
+) -> Restored:
     """Read a checkpoint into memory and verify its hashes.
 
-    If `wanted` is given, it selects the tensors to read, and blocks that contain none of them are skipped.
+    If `wanted` is given, it selects the tensors to read, and blocks that contain none of them are
+    skipped.
 
     Raises:
         CheckpointError: For the first file that is missing or damaged.
@@ -107,14 +121,21 @@ def read_checkpoint(path: Path, wanted: Callable[[Layout], Sequence[Entry]] | No
     layout = reader.index.layout
     memory = np.empty(layout.total, np.uint8).data
     spans = [(0, layout.total)] if wanted is None else _merge_adjacent(wanted(layout))
-    targets = {at: memory[at:end][:_READ_BYTES] for first, end in spans for at in range(first, end, _READ_BYTES)}
+    targets = {
+        at: memory[at:end][:_READ_BYTES]
+        for first, end in spans
+        for at in range(first, end, _READ_BYTES)
+    }
     with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
         list(pool.map(reader.read, targets, targets.values()))
     return Restored(reader.manifest, layout, memory, reader.index.script)
 
 
 def open_verified(path: Path) -> CheckpointReader:
-    """Verify all data of a checkpoint without keeping it. Raise `CheckpointError` if a file is missing or damaged."""
+    """Verify all data of a checkpoint without keeping it.
+
+    Raise `CheckpointError` if a file is missing or damaged.
+    """
     reader = CheckpointReader(path)
     total = reader.index.layout.total
 
@@ -144,8 +165,8 @@ def latest_state(
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
     """Find and verify a job's latest valid checkpoint.
 
-    Only checkpoints of `run` are considered. With `resume`, so are those of the run `after` and of the runs that it was
-    resumed from. `after` defaults to the run that saved the latest checkpoint.
+    Only checkpoints of `run` are considered. With `resume`, so are those of the run `after` and of
+    the runs that it was resumed from. `after` defaults to the run that saved the latest checkpoint.
 
     Returns:
         The checkpoint (None if there is none), and the reasons why newer checkpoints were skipped.

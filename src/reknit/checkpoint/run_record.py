@@ -7,8 +7,8 @@
         leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
         marks/<run>             shows a node that it shares the directory in which the run has its term
 
-A claim creates its record and then lists the checkpoints. A commit writes its manifest and then reads the records. At
-least one of them therefore sees the other, however long either is delayed.
+A claim creates its record and then lists the checkpoints. A commit writes its manifest and then
+reads the records. At least one of them therefore sees the other, however long either is delayed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ from .storage import StoragePath, exists
 _RECORD = re.compile(r"(\d{8})\.json")
 _LEASE = re.compile(r"(\d{8})-\w+")
 _TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
-_CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)  # After an outage of the storage, a commit can overtake the launcher's claim.
+# After an outage of the storage, a commit can overtake the launcher's claim.
+_CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)
 
 
 class Fenced(CheckpointError):
@@ -47,7 +48,10 @@ class Fenced(CheckpointError):
 
 
 class RunRecords:
-    """The terms and leases of one job. Each method may block, or raise `OSError` or a `ReknitError`."""
+    """The terms and leases of one job.
+
+    Each method may block, or raise `OSError` or a `ReknitError`.
+    """
 
     def __init__(self, root: StoragePath, job: str) -> None:
         self._root = root
@@ -72,7 +76,11 @@ class RunRecords:
         missing = set(among)
         for earlier in reversed(self._claimed_terms() if missing else []):
             with contextlib.suppress(CheckpointError):
-                if missing and earlier < term and (record := _read(self._path(earlier))) is not None:
+                if (
+                    missing
+                    and earlier < term
+                    and (record := _read(self._path(earlier))) is not None
+                ):
                     missing.discard(record.run)
         return set(among) - missing
 
@@ -80,8 +88,12 @@ class RunRecords:
         """Return a run's latest record, unless it precedes the term in `spec`."""
         if spec.term is None:
             return None
-        records = (_read(self._path(term)) for term in reversed(self._claimed_terms()) if term >= spec.term)
-        return next((record for record in records if record is not None and record.run == spec.run), None)
+        records = (
+            _read(self._path(term)) for term in reversed(self._claimed_terms()) if term >= spec.term
+        )
+        return next(
+            (record for record in records if record is not None and record.run == spec.run), None
+        )
 
     def mark(self, run: str, *, has_term: bool = True) -> None:
         """Record, before a run is requested, that this is its directory, to which its term refers."""
@@ -97,10 +109,15 @@ class RunRecords:
         latest_term = self.latest_term()
         # A new run can follow a damaged record.
         is_needed = spec.continuation is not None or latest_term >= spec.term
-        return terms.standing(_read(self._path(latest_term)) if is_needed else None, spec, event_log)
+        return terms.standing(
+            _read(self._path(latest_term)) if is_needed else None, spec, event_log
+        )
 
     def claim(self, spec: JobSubmitted, event_log: str) -> bool:
-        """Claim a run's term and end all earlier ones. Return False if it is superseded. Each launcher calls this."""
+        """Claim a run's term and end all earlier ones.
+
+        Return False if it is superseded. Each launcher calls this.
+        """
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
         if self.standing(spec, event_log) == "claimable":
             _write(self._path(record.term), _encode(record), overwrite=False)
@@ -111,7 +128,11 @@ class RunRecords:
             return False
         for term in self._open_terms(before=record.term):
             unfinished = "\n".join(self._uncommitted_checkpoints())
-            _write(term_end_path(self._root / self._job, term), f"{unfinished}\n".encode(), overwrite=False)
+            _write(
+                term_end_path(self._root / self._job, term),
+                f"{unfinished}\n".encode(),
+                overwrite=False,
+            )
         for term, path in _numbered(self._directory / "leases", _LEASE):
             if term < record.term:
                 path.unlink(missing_ok=True)
@@ -121,7 +142,8 @@ class RunRecords:
         """Return the term in which a run may commit and delete now, or None if it has no term in this directory.
 
         Raises:
-            Fenced: If another run or event log holds the latest term, or the run's claim is incomplete.
+            Fenced: If another run or event log holds the latest term, or the run's claim is
+                incomplete.
         """
         if not self.is_marked(run):
             return None
@@ -129,7 +151,9 @@ class RunRecords:
         if latest is not None and not terms.holds_term(latest, run, event_log):
             raise Fenced(terms.SUPERSEDED)
         if latest is None or self._open_terms(before=latest.term):
-            raise Fenced(f"the launcher has not been able to record run {run} in {self._directory} yet")
+            raise Fenced(
+                f"the launcher has not been able to record run {run} in {self._directory} yet"
+            )
         return latest.term
 
     def wait_for_term(self, run: str, event_log: str) -> int | None:
@@ -144,7 +168,11 @@ class RunRecords:
         """Mark the run as completed, unless it has lost its term."""
         latest = self.latest()
         if latest is not None and terms.holds_term(latest, run, event_log) and not latest.completed:
-            _write(self._path(latest.term), _encode(msgspec.structs.replace(latest, completed=True)), overwrite=True)
+            _write(
+                self._path(latest.term),
+                _encode(msgspec.structs.replace(latest, completed=True)),
+                overwrite=True,
+            )
 
     def renew(self, term: int, holder: str, lease: terms.Lease) -> None:
         """Create or renew a launcher's lease."""
@@ -171,7 +199,8 @@ class RunRecords:
     def _uncommitted_checkpoints(self) -> list[str]:
         names = []
         for path in (self._root / self._job).iterdir():
-            with contextlib.suppress(OSError):  # An unreadable checkpoint must be neither hidden nor an obstacle.
+            # An unreadable checkpoint must be neither hidden nor an obstacle.
+            with contextlib.suppress(OSError):
                 if parse_directory(path.name) and not has_manifest(path):
                     names.append(path.name)
         return names
@@ -207,7 +236,11 @@ class RunRecords:
 
 def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[int, StoragePath]]:
     try:
-        return [(int(match[1]), path) for path in directory.iterdir() if (match := pattern.fullmatch(path.name))]
+        return [
+            (int(match[1]), path)
+            for path in directory.iterdir()
+            if (match := pattern.fullmatch(path.name))
+        ]
     except FileNotFoundError:
         return []
     except OSError as error:
@@ -215,7 +248,8 @@ def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[in
 
 
 def _overwrite(path: StoragePath, data: bytes) -> None:
-    # NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for a minute.
+    # NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file
+    # for a minute.
     if not isinstance(path, Path):
         path.write_bytes(data)
         return
@@ -243,7 +277,10 @@ def _read(path: StoragePath) -> RunRecord | None:
     except (ValueError, msgspec.ValidationError) as error:
         raise CheckpointError(
             f"failed to read the record of the job's latest run, {path}: {error}",
-            hint="add --resume latest to resume from the latest checkpoint, or --resume never to start at step 0",
+            hint=(
+                "add --resume latest to resume from the latest checkpoint, or --resume never to "
+                "start at step 0"
+            ),
         ) from error
 
 
@@ -252,5 +289,6 @@ def _write(path: StoragePath, data: bytes, *, overwrite: bool) -> None:
         write_record(path, data, overwrite=overwrite)
     except OSError as error:
         raise CheckpointError(
-            f"failed to write {path}: {error.strerror or error}", hint="make the checkpoint directory writable"
+            f"failed to write {path}: {error.strerror or error}",
+            hint="make the checkpoint directory writable",
         ) from error

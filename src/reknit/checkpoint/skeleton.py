@@ -1,6 +1,7 @@
 """The non-tensor part of a checkpoint's index, which is the same in both modes.
 
-Each item of a ``State`` is stored as a list of its kind and of values in the form of `non_tensor_codec.py`:
+Each item of a ``State`` is stored as a list of its kind and of values in the form of
+`non_tensor_codec.py`:
 
     ["module", state dict, extras]          The extras are what `state_dict()` omits.
     ["object", state dict]                  Also "generator" and "unstarted loader".
@@ -24,29 +25,37 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
     """Where the data of a tensor is stored."""
 
     shape: tuple[int, ...]  # The global shape of a sharded tensor, and otherwise empty.
-    shards: tuple[tuple[int, tuple[int, ...]], ...]  # The number of each shard's entry, and its offset in the tensor.
+    # The number of each shard's entry, and its offset in the tensor.
+    shards: tuple[tuple[int, tuple[int, ...]], ...]
     device: str = "cpu"  # The device type.
     declared_index: int = -1  # Among the tensors that were in a declared container from the start.
-    device_offset: int = 0  # The index of the device, relative to that of the worker's first parameter.
+    # The index of the device, relative to that of the worker's first parameter.
+    device_offset: int = 0
 
 
 class SavedOptimizer(msgspec.Struct, frozen=True):
     """What the state dict of an optimizer does not record."""
 
     kind: str  # The qualified name of its class.
-    groups: list[list[str]]  # The parameter names in each group, with "" for a parameter outside any module.
+    # The parameter names in each group, with "" for a parameter outside any module.
+    groups: list[list[str]]
 
 
 class Skeleton(msgspec.Struct, frozen=True, kw_only=True):
-    """The items of a ``State``. In restart mode, they are those of rank 0, with the shards of all ranks."""
+    """The items of a ``State``.
+
+    In restart mode, they are those of rank 0, with the shards of all ranks.
+    """
 
     format: int
     tensors: tuple[SavedTensor, ...]
     items: dict[str, Any]  # They refer to `tensors` by index.
     optimizers: dict[str, SavedOptimizer] = {}
     parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
-    configurations: dict[str, dict[str, str]] = {}  # The Hugging Face configuration files of each module.
-    has_all_parameters: bool = True  # False if parameters differ between ranks without being DTensors.
+    # The Hugging Face configuration files of each module.
+    configurations: dict[str, dict[str, str]] = {}
+    # False if parameters differ between ranks without being DTensors.
+    has_all_parameters: bool = True
 
     @property
     def declared(self) -> dict[str, Any]:

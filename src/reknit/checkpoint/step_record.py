@@ -2,7 +2,8 @@
 
     <checkpoint_dir>/<job>/step-00000120-<id>/step-record
 
-The file is optional and changes after the commit, so the manifest does not list it, and it has its own checksum.
+The file is optional and changes after the commit, so the manifest does not list it, and it has its
+own checksum.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ _CHECKSUM_BYTES = 8
 
 
 def write_step_record(checkpoint: StoragePath, data: bytes) -> None:
-    """Replace the record of a committed checkpoint. If the checkpoint has been deleted, nothing remains."""
+    """Replace the record of a committed checkpoint.
+
+    If the checkpoint has been deleted, nothing remains.
+    """
     contents = _checksum(checkpoint, data) + data
     if isinstance(checkpoint, Path):
         with contextlib.suppress(FileNotFoundError):

@@ -1,14 +1,18 @@
-"""The interface of checkpoint storage, and the commit order in object stores. This module does no I/O of its own.
+"""The interface of checkpoint storage, and the commit order in object stores.
 
-Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both `pathlib.Path` and
-`ObjectPath` implement. On disk, `runtime.atomic_file` makes a file durable. In an object store, each write is atomic.
+This module does no I/O of its own.
 
-An object store has no locks, and its listings may omit recent writes. Before its manifest is written, each checkpoint
-therefore claims the next free number with a conditional put:
+Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both
+`pathlib.Path` and `ObjectPath` implement. On disk, `runtime.atomic_file` makes a file durable. In
+an object store, each write is atomic.
+
+An object store has no locks, and its listings may omit recent writes. Before its manifest is
+written, each checkpoint therefore claims the next free number with a conditional put:
 
     <address>/<job>/numbers/00000012      contains the name of the checkpoint's directory
 
-Two services thus never assign the same number, and a reader finds unlisted checkpoints by reading the next numbers.
+Two services thus never assign the same number, and a reader finds unlisted checkpoints by reading
+the next numbers.
 """
 
 from __future__ import annotations
@@ -18,11 +22,20 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 NUMBERS = "numbers"
-# Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to omit.
+# Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to
+# omit.
 KEPT_CLAIMS = 64
 # The errors with which NFS, Lustre and FUSE report that their server is unavailable.
 _OUTAGE_ERRORS = frozenset(
-    {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN, errno.ESHUTDOWN}
+    {
+        errno.EIO,
+        errno.ESTALE,
+        errno.ETIMEDOUT,
+        errno.ENOTCONN,
+        errno.ECONNABORTED,
+        errno.EHOSTDOWN,
+        errno.ESHUTDOWN,
+    }
 )
 
 
@@ -41,7 +54,8 @@ def is_outage(error: BaseException) -> bool:
 def exists(path: StoragePath) -> bool:
     """Return whether a file exists, and raise `OSError` if that is unknown.
 
-    From Python 3.14 on, `Path.exists` returns False after any error, so an outage would hide a checkpoint.
+    From Python 3.14 on, `Path.exists` returns False after any error, so an outage would hide a
+    checkpoint.
     """
     try:
         path.stat()
@@ -77,11 +91,17 @@ class StoragePath(Protocol):
         ...
 
     def exists(self) -> bool:
-        """Return whether the file or directory exists. In an object store, empty directories do not exist."""
+        """Return whether the file or directory exists.
+
+        In an object store, empty directories do not exist.
+        """
         ...
 
     def iterdir(self) -> Iterable[StoragePath]:
-        """Yield the directory's entries. Raise `FileNotFoundError` if the directory does not exist."""
+        """Yield the directory's entries.
+
+        Raise `FileNotFoundError` if the directory does not exist.
+        """
         ...
 
     def stat(self) -> Size:
@@ -109,14 +129,18 @@ class Objects(StoragePath, Protocol):
         ...
 
     def create(self, data: bytes) -> bool:
-        """Write the file if it does not exist. Return False if it exists with different contents."""
+        """Write the file if it does not exist.
+
+        Return False if it exists with different contents.
+        """
         ...
 
 
 def claim(job: Objects, directory: str, first: int) -> int:
     """Reserve a sequence number for a checkpoint in an object store, and return it.
 
-    The first free number from `first` onward is used. A number that `directory` has already reserved counts as free.
+    The first free number from `first` onward is used. A number that `directory` has already
+    reserved counts as free.
     """
     number = first
     while not _entry(job, number).create(directory.encode()):

@@ -23,7 +23,9 @@ _CACHED_BLOCKS = 8  # Adjacent small ranges share a block, and several threads m
 
 
 class StoredData:
-    """The files of one checkpoint. Chunks in an object store are downloaded when they are first needed.
+    """The files of one checkpoint.
+
+    Chunks in an object store are downloaded when they are first needed.
 
     All methods are thread-safe, and raise `CheckpointError` if a file is missing or damaged.
     """
@@ -59,13 +61,16 @@ class StoredData:
                 if is_whole_block:
                     chunk.read_block(blocks[block], wanted)
                 else:
-                    wanted[:] = self._cached_block(chunk, blocks[block])[within : within + len(wanted)]
+                    wanted[:] = self._cached_block(chunk, blocks[block])[
+                        within : within + len(wanted)
+                    ]
 
     def read_unverified(self, offset: int, target: memoryview, *, download: bool) -> None:
         """Fill `target` with data for which the caller has a checksum.
 
         Args:
-            download: Whether to download whole chunks from an object store, because adjacent data is needed too.
+            download: Whether to download whole chunks from an object store, because adjacent data
+                is needed too.
         """
         for number, start, piece in split_range(self._bounds, offset, target):
             stored = self.manifest.chunks[number]

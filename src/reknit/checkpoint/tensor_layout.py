@@ -1,8 +1,8 @@
 """Describes how training state is laid out in one flat buffer and split into chunks, without importing torch.
 
-A `Layout` holds the position of each tensor (`entries`) and the serialized non-tensor state (`skeleton`). It
-accompanies the buffer when state is sent to a joining worker, and is the index of a checkpoint in ring mode.
-`worker/state` creates layouts from live objects and applies them.
+A `Layout` holds the position of each tensor (`entries`) and the serialized non-tensor state
+(`skeleton`). It accompanies the buffer when state is sent to a joining worker, and is the index of
+a checkpoint in ring mode. `worker/state` creates layouts from live objects and applies them.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     entries: tuple[Entry, ...] = ()  # Non-overlapping and sorted by offset.
     skeleton: bytes = b""  # The non-tensor state; see `checkpoint/skeleton.py`.
     total: int = 0  # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
-    # In ring mode, `name dtype shape` of each module tensor, parameters before buffers. Equal on all workers.
+    # In ring mode, `name dtype shape` of each module tensor, parameters before buffers. Equal on
+    # all workers.
     signature: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
@@ -70,7 +71,10 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, data: bytes | memoryview) -> Layout:
-        """Deserialize a tensor layout. Raise `WireError` if it is malformed, or `StateError` if it is inconsistent."""
+        """Deserialize a tensor layout.
+
+        Raise `WireError` if it is malformed, or `StateError` if it is inconsistent.
+        """
         layout: Layout = msgpack_codec.decode(data, cls)
         layout.check()
         return layout
@@ -84,11 +88,17 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
                 raise StateError(f"{entry.path} has the unsupported dtype {entry.dtype!r}")
             if any(n < 0 for n in entry.shape) or entry.size != math.prod(entry.shape) * item:
                 raise StateError(
-                    f"{entry.path} has shape {entry.shape}, which does not match its size of {entry.size} bytes"
+                    f"{entry.path} has shape {entry.shape}, which does not match its size of "
+                    f"{entry.size} bytes"
                 )
-            if entry.offset < at or entry.offset % ALIGNMENT or entry.offset + entry.size > self.total:
+            if (
+                entry.offset < at
+                or entry.offset % ALIGNMENT
+                or entry.offset + entry.size > self.total
+            ):
                 raise StateError(
-                    f"{entry.path} has the invalid offset {entry.offset} in a buffer of {self.total} bytes"
+                    f"{entry.path} has the invalid offset {entry.offset} in a buffer of "
+                    f"{self.total} bytes"
                 )
             at = entry.offset + entry.size
 
@@ -104,20 +114,28 @@ def chunk_count(total: int, chunk_bytes: int) -> int:
 
 
 def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
-    """Return the byte range `[first, end)` of a chunk in the flat buffer. The last chunk may be shorter."""
+    """Return the byte range `[first, end)` of a chunk in the flat buffer.
+
+    The last chunk may be shorter.
+    """
     first = chunk * chunk_bytes
     return first, min(first + chunk_bytes, total)
 
 
-def split_range(bounds: Sequence[int], offset: int, target: memoryview) -> Iterator[tuple[int, int, memoryview]]:
+def split_range(
+    bounds: Sequence[int], offset: int, target: memoryview
+) -> Iterator[tuple[int, int, memoryview]]:
     """Split the buffer for the bytes from `offset` on among the intervals between ascending `bounds`.
 
     Yields:
-        The number of an interval, the offset within that interval, and the corresponding piece of `target`.
+        The number of an interval, the offset within that interval, and the corresponding piece of
+        `target`.
     """
     while target:
         if not bounds[0] <= offset < bounds[-1]:
-            raise CheckpointError(f"the metadata refers to byte {offset}, but the checkpoint has {bounds[-1]} bytes")
+            raise CheckpointError(
+                f"the metadata refers to byte {offset}, but the checkpoint has {bounds[-1]} bytes"
+            )
         number = bisect.bisect_right(bounds, offset) - 1
         piece = target[: bounds[number + 1] - offset]
         yield number, offset - bounds[number], piece
@@ -126,7 +144,10 @@ def split_range(bounds: Sequence[int], offset: int, target: memoryview) -> Itera
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """The tensors and other values of a checkpoint. Ring mode stores it, and for restart mode a reader derives it."""
+    """The tensors and other values of a checkpoint.
+
+    Ring mode stores it, and for restart mode a reader derives it.
+    """
 
     layout: Layout
     script: bytes = b""  # The serialized read position in an iterable dataset, if any.

@@ -1,9 +1,10 @@
 """The `reknit` command line: argument parsing and output. The work is done in `reknit.launcher`.
 
 * `app` lists the commands and converts every `ReknitError` to a message and an exit code.
-* `commands` has one module for each command, and `help_layout` assigns commands and flags to sections of the help.
-* `options` has the shared options. It generates the flags of `reknit run` from `reknit.config.settings`, so a new flag
-  is declared there.
+* `commands` has one module for each command, and `help_layout` assigns commands and flags to
+  sections of the help.
+* `options` has the shared options. It generates the flags of `reknit run` from
+  `reknit.config.settings`, so a new flag is declared there.
 * `status_lines` formats a job's status for `reknit status`.
 
 Starting the CLI must not import torch. Only commands that read tensors import it, when they run.
@@ -28,7 +29,8 @@ def _open_streams() -> None:
         try:
             os.fstat(number)
         except OSError:
-            null = os.open(os.devnull, os.O_RDWR)  # open() returns the lowest free descriptor, which is `number`.
+            # open() returns the lowest free descriptor, which is `number`.
+            null = os.open(os.devnull, os.O_RDWR)
             os.set_inheritable(null, True)
             setattr(sys, name, open(number, "w" if number else "r", closefd=False))  # noqa: SIM115
 
@@ -36,7 +38,8 @@ def _open_streams() -> None:
 def main() -> None:
     """Run the `reknit` command.
 
-    While modules are being imported, Ctrl-C exits immediately. After that, each command handles Ctrl-C itself.
+    While modules are being imported, Ctrl-C exits immediately. After that, each command handles
+    Ctrl-C itself.
     """
     _open_streams()
     if sys.argv[1:2] == ["run"]:  # These signals are meant for the ranks, which do not exist yet.

@@ -1,7 +1,8 @@
 """Divides the commands of `reknit --help` and the options of `reknit run --help` into sections.
 
-typer's own help panels need its rich renderer, which is slow to import and truncates long flags at 80 columns. The
-context and formatter arguments are typed as `Any` because typer does not export their classes.
+typer's own help panels need its rich renderer, which is slow to import and truncates long flags at
+80 columns. The context and formatter arguments are typed as `Any` because typer does not export
+their classes.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ COMMAND_SECTIONS = {
     "Cluster": ("up", "down", "secure", "service"),
     "Troubleshooting": ("doctor", "config", "debug"),
 }
-"""All commands of `reknit`, by help section. Each command has a module of the same name in `commands`."""
+"""All commands of `reknit`, by help section.
+
+Each command has a module of the same name in `commands`.
+"""
 
 MODE_SECTIONS = {RESTART: "Restart mode only", RING: "Ring mode only"}
 """The titles of the sections for the settings that only one mode uses."""
@@ -52,7 +56,10 @@ OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
     "Security": ("secret_file", "encrypt_links", "trust_network"),
     "Other torchrun options": (),
 }
-"""The help sections of `reknit run`, in order. An unlisted setting goes into the section of its mode or its group."""
+"""The help sections of `reknit run`, in order.
+
+An unlisted setting goes into the section of its mode or its group.
+"""
 
 _SECTION_OF_GROUP = {
     "job": "Job",
@@ -67,9 +74,15 @@ class SectionedGroup(TyperGroup):
     """The top-level command, whose help lists the commands by section."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the commands in `--help`, grouped into sections. Long summaries are wrapped, not truncated."""
+        """Write the commands in `--help`, grouped into sections.
+
+        Long summaries are wrapped, not truncated.
+        """
         width = max(map(len, self.list_commands(ctx)), default=0)
-        rows = {name: (name.ljust(width), (cmd.help or "").partition("\n")[0]) for name, cmd in self.commands.items()}
+        rows = {
+            name: (name.ljust(width), (cmd.help or "").partition("\n")[0])
+            for name, cmd in self.commands.items()
+        }
         _write_sections(formatter, COMMAND_SECTIONS, rows)
 
 
@@ -80,7 +93,11 @@ class SectionedCommand(TyperCommand):
         """Write the arguments and options in `--help`, with the options grouped into sections."""
         params = self.get_params(ctx)
         rows = {str(param.name): row for param in params if (row := param.get_help_record(ctx))}
-        sections = {"Arguments": [str(param.name) for param in params if param.param_type_name == "argument"]}
+        sections = {
+            "Arguments": [
+                str(param.name) for param in params if param.param_type_name == "argument"
+            ]
+        }
         sections |= {title: list(names) for title, names in OPTION_SECTIONS.items()}
         listed = {name for names in sections.values() for name in names}
         for name in rows:
@@ -95,7 +112,9 @@ def _default_section(name: str) -> str:
     return MODE_SECTIONS.get(modes_of(name)) or _SECTION_OF_GROUP[group_of(name)]
 
 
-def _write_sections(formatter: Any, sections: Mapping[str, Sequence[str]], rows: Mapping[str, tuple[str, str]]) -> None:
+def _write_sections(
+    formatter: Any, sections: Mapping[str, Sequence[str]], rows: Mapping[str, tuple[str, str]]
+) -> None:
     for title, names in sections.items():
         if section_rows := [rows[name] for name in names if name in rows]:
             with formatter.section(title):

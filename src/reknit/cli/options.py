@@ -19,12 +19,20 @@ from reknit.config.value_types import InvalidValueError, convert
 
 JobFlag = Annotated[
     str | None,
-    typer.Option("--job", "-j", metavar="NAME", help="Name of the job. Default: the most recent job."),
+    typer.Option(
+        "--job", "-j", metavar="NAME", help="Name of the job. Default: the most recent job."
+    ),
 ]
-NatsFlag = Annotated[str | None, typer.Option("--nats", metavar="URL", help=get_help_text("nats"), show_default=False)]
+NatsFlag = Annotated[
+    str | None,
+    typer.Option("--nats", metavar="URL", help=get_help_text("nats"), show_default=False),
+]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 JsonLinesFlag = Annotated[
-    bool, typer.Option("--json", help="Print the result as JSON. With --follow, print one JSON object per line.")
+    bool,
+    typer.Option(
+        "--json", help="Print the result as JSON. With --follow, print one JSON object per line."
+    ),
 ]
 
 
@@ -45,9 +53,12 @@ def settings(**flags: Any) -> Settings:
     try:
         here = Path.cwd()
     except FileNotFoundError:
-        raise UsageError("the working directory no longer exists", hint="change to an existing directory") from None
+        raise UsageError(
+            "the working directory no longer exists", hint="change to an existing directory"
+        ) from None
     found = resolve(flags, os.environ, here)
-    if found.control.home:  # Child processes must use the same directory, even if it comes from reknit.toml.
+    # Child processes must use the same directory, even if it comes from reknit.toml.
+    if found.control.home:
         os.environ["REKNIT_HOME"] = str(Home.at(found.control.home).root)
     os.environ.update(found.exported())
     return found
@@ -57,13 +68,19 @@ _LISTS = ("labels",)  # Settings whose flags can be repeated.
 
 
 def with_settings(function: Callable[..., int]) -> Callable[..., int]:
-    """Decorate a CLI command with one flag per reknit setting. The command receives the resolved `Settings`."""
+    """Decorate a CLI command with one flag per reknit setting.
+
+    The command receives the resolved `Settings`.
+    """
     names = [name for name in NAMES if about(name).metadata["flags"] is not None]
 
     @functools.wraps(function)
     def resolved(**given: Any) -> int:
         flags = {name: given.pop(name) for name in names}
-        return function(settings(**{name: None if value == [] else value for name, value in flags.items()}), **given)
+        return function(
+            settings(**{name: None if value == [] else value for name, value in flags.items()}),
+            **given,
+        )
 
     signature = inspect.signature(function, eval_str=True)
     own = list(signature.parameters.values())[1:]
@@ -73,14 +90,20 @@ def with_settings(function: Callable[..., int]) -> Callable[..., int]:
 
 def _parameter(name: str) -> inspect.Parameter:
     field = about(name)
-    default, switch = field.default, isinstance(field.default, bool)
+    default = field.default
+    switch = isinstance(field.default, bool)
     kind = bool if switch else list[str] if name in _LISTS else str
     # Defaults that are empty, 0 or boolean are not appended to the help text.
     shown = f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
     help_text = get_help_text(name) + (shown if default and not switch else "")
     plain = name.replace("_", "-")
     flags = field.metadata["flags"] or [f"--{plain}/--no-{plain}" if switch else f"--{plain}"]
-    metavar, hidden = field.metadata["metavar"], field.metadata["hidden"]
-    option = typer.Option(*flags, help=help_text, metavar=None if switch else metavar, hidden=hidden)
+    metavar = field.metadata["metavar"]
+    hidden = field.metadata["hidden"]
+    option = typer.Option(
+        *flags, help=help_text, metavar=None if switch else metavar, hidden=hidden
+    )
     annotation = Annotated[kind | None, option]  # type: ignore[valid-type]
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+    return inspect.Parameter(
+        name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
+    )

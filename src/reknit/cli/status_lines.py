@@ -28,7 +28,12 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     if report["state"] == "unknown":
         lines.append(("note", "the following values are from the event log and may be out of date"))
     if report["has_lost_events"]:
-        lines.append(("history", "the event log was lost; earlier failures, alerts and ledger records are missing"))
+        lines.append(
+            (
+                "history",
+                "the event log was lost; earlier failures, alerts and ledger records are missing",
+            )
+        )
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
     if world["generation"] or not report["leases"]:
@@ -38,23 +43,42 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
     if world["generation"]:
         how = ", graceful" if world["planned"] else ""
-        lines.append(("members", f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}"))
+        lines.append(
+            (
+                "members",
+                f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}",
+            )
+        )
     if world["size_limit"] is not None:
         lines.append(("size", world["size_limit"]))
-    lines += _idle_lines(report) + _growth_lines(report) + _standby_lines(report) + _gradient_lines(report)
+    lines += (
+        _idle_lines(report)
+        + _growth_lines(report)
+        + _standby_lines(report)
+        + _gradient_lines(report)
+    )
     if report["checkpoint"]["step"] >= 0:
-        lines.append(("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}"))
+        lines.append(
+            ("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}")
+        )
     if warning := report["checkpoint"]["warning"]:
         lines.append(("warning", warning))
     if nodes := report["checkpoint"]["memory"]["nodes"]:
         held = report["checkpoint"]["memory"]
         size = format_bytes(held["bytes"]) + " each" * (len(nodes) > 1)
-        lines.append(("snapshot", f"step {held['step']}: in the memory of {format_names(nodes, 3)}, {size}"))
+        lines.append(
+            ("snapshot", f"step {held['step']}: in the memory of {format_names(nodes, 3)}, {size}")
+        )
     elif (step := report["progress"]["snapshot_step"]) is not None:
         lines.append(("snapshot", f"step {step}: in memory"))
-    lines += [("exact", f"no: {describe_nondeterminism(worker, why)}") for worker, why in report["inexact"].items()]
+    lines += [
+        ("exact", f"no: {describe_nondeterminism(worker, why)}")
+        for worker, why in report["inexact"].items()
+    ]
     if awaited := [h for h in report["hosts"] if not h["nodes"]]:
-        text = ", ".join(f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited)
+        text = ", ".join(
+            f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited
+        )
         lines.append(("expected", text))
     return lines
 
@@ -75,14 +99,19 @@ def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         return []
     text = format_names(deferred["nodes"], 4)
     if deferred["until"] is not None:
-        text += datetime.datetime.fromtimestamp(deferred["until"]).astimezone().strftime(" until %T")
+        text += (
+            datetime.datetime.fromtimestamp(deferred["until"]).astimezone().strftime(" until %T")
+        )
     return [("waiting", f"{text}, because {deferred['reason']}")]
 
 
 def _standby_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     """Say whether a restart would be fast, and name the nodes on which it would not."""
     known = [node for node in report["nodes"] if node["up"] and node.get("standbys")]
-    groups = {state: [node["node"] for node in known if node["standbys"] == state] for state in ("preparing", "off")}
+    groups = {
+        state: [node["node"] for node in known if node["standbys"] == state]
+        for state in ("preparing", "off")
+    }
     if not known or report["outcome"]:
         return []
     parts = [f"{state} on {format_names(nodes, 3)}" for state, nodes in groups.items() if nodes]
@@ -90,7 +119,10 @@ def _standby_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _gradient_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the summary lines about reduction servers and the gradients' precision. Most jobs have none."""
+    """Return the summary lines about reduction servers and the gradients' precision.
+
+    Most jobs have none.
+    """
     lines: list[tuple[str, str]] = []
     reduction = report["reduction"]
     if reduction["reason"] and not report["outcome"]:
@@ -103,13 +135,23 @@ def _gradient_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
 
 def _restarts(report: dict[str, Any]) -> str:
     """Format a job's restart count for `reknit status`, with the latest error unless the job has failed."""
-    count, failure = report["world"]["restarts"], report["failure"]
-    return f"{count} (latest failure: {failure['error']})" if failure and report["outcome"] != "failed" else str(count)
+    count = report["world"]["restarts"]
+    failure = report["failure"]
+    return (
+        f"{count} (latest failure: {failure['error']})"
+        if failure and report["outcome"] != "failed"
+        else str(count)
+    )
 
 
 def _size(report: dict[str, Any]) -> str:
-    size, spares = report["world"]["size"], report["world"]["spares"]
-    return format_worker_counts(size - spares, spares) if report["mode"] == "ring" else format_count(size, "rank")
+    size = report["world"]["size"]
+    spares = report["world"]["spares"]
+    return (
+        format_worker_counts(size - spares, spares)
+        if report["mode"] == "ring"
+        else format_count(size, "rank")
+    )
 
 
 def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
@@ -127,12 +169,17 @@ def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         parts.append(f"{progress['rate']:,.0f} samples/s")
     if progress["seconds_left"] and report["state"] in {"running", "degraded"}:
         parts.append(f"{progress['seconds_left']:.0f} s left")
-    metrics = [format_metric(name, value) for name, value in progress["metrics"].items() if name != "loss"]
+    metrics = [
+        format_metric(name, value) for name, value in progress["metrics"].items() if name != "loss"
+    ]
     return [("steps", "  ".join(parts)), *([("metrics", "  ".join(metrics))] if metrics else [])]
 
 
 def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:
-    """Return the column names of the worker table in `reknit status`. The first two are `worker` and `node`."""
+    """Return the column names of the worker table in `reknit status`.
+
+    The first two are `worker` and `node`.
+    """
     return _RING_COLUMNS if report["mode"] == "ring" else _RESTART_COLUMNS
 
 
@@ -171,7 +218,8 @@ def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
     Alerts with the same name and severity are merged into one row.
     """
     kinds: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    # A job can end before the monitor clears the alert of a failure from which the ranks have recovered.
+    # A job can end before the monitor clears the alert of a failure from which the ranks have
+    # recovered.
     recovered = report["mode"] != "ring" and report["outcome"] in {"completed", "stopped"}
     for alert in report["alerts"]:
         if recovered and alert["alert"] == "worker-failed":
@@ -184,5 +232,12 @@ def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
 
 
 def is_listed(report: dict[str, Any], worker: dict[str, Any]) -> bool:
-    """Return whether `reknit status` lists a worker. Workers that have gracefully left a running job are hidden."""
-    return bool(report["outcome"]) or worker["state"] != "finished" or worker["worker"] in report["world"]["members"]
+    """Return whether `reknit status` lists a worker.
+
+    Workers that have gracefully left a running job are hidden.
+    """
+    return (
+        bool(report["outcome"])
+        or worker["state"] != "finished"
+        or worker["worker"] in report["world"]["members"]
+    )

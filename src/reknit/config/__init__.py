@@ -1,9 +1,13 @@
 """Settings, the state directory, and the configuration that one reknit process passes to another.
 
-* `settings` declares every setting, `value_types` defines their types, and `resolve` finds their values.
+* `settings` declares every setting, `value_types` defines their types, and `resolve` finds their
+  values.
 * `modes` checks that the mode of a job uses the settings that were given.
-* `child_process_env` defines what the launcher passes to services and agents, and what an agent passes to its workers.
-* `home` is the layout of the state directory. `socket_directory` and `worker_log_tail` locate sockets and read logs.
-* `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` read the host list of `--discover`.
+* `child_process_env` defines what the launcher passes to services and agents, and what an agent
+  passes to its workers.
+* `home` is the layout of the state directory. `socket_directory` and `worker_log_tail` locate
+  sockets and read logs.
+* `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` read the host list of
+  `--discover`.
 * `address` and `labels` parse network addresses and node labels.
 """

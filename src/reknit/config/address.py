@@ -22,5 +22,7 @@ def split(text: str) -> Address:
     """Parse `host:port` into a host and a port. Raise `UsageError` if the address is invalid."""
     found = _JOINED.fullmatch(text)
     if found is None or not 0 < int(found[3]) < 65536:
-        raise UsageError(f"invalid address {text!r}", hint="use HOST:PORT, or [::1]:PORT for an IPv6 address")
+        raise UsageError(
+            f"invalid address {text!r}", hint="use HOST:PORT, or [::1]:PORT for an IPv6 address"
+        )
     return found[1] or found[2], int(found[3])

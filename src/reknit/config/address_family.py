@@ -16,7 +16,10 @@ def loopback() -> str:
 
 
 def family_of(host: str) -> socket.AddressFamily:
-    """Return the socket address family (IPv4 or IPv6) for `host`. For a host name, its first address is used."""
+    """Return the socket address family (IPv4 or IPv6) for `host`.
+
+    For a host name, its first address is used.
+    """
     if ":" in host:
         return socket.AF_INET6
     return socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]

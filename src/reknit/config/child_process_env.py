@@ -1,7 +1,8 @@
 """The configuration that reknit passes to its child processes, as JSON in environment variables.
 
-The launcher sets `REKNIT_ENDPOINT` for services, `REKNIT_SERVER` for a reduction server and `REKNIT_AGENT` for an
-agent. The agent sets `REKNIT_WORKER` for each worker. Nothing is added to the user's command line.
+The launcher sets `REKNIT_ENDPOINT` for services, `REKNIT_SERVER` for a reduction server and
+`REKNIT_AGENT` for an agent. The agent sets `REKNIT_WORKER` for each worker. Nothing is added to the
+user's command line.
 """
 
 from __future__ import annotations
@@ -31,10 +32,15 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     user: str = ""
     password: str = ""
     system_user: str = ""
-    """User of the NATS system account, which receives disconnect advisories. If empty, advisories are unavailable."""
+    """User of the NATS system account, which receives disconnect advisories.
+
+    If empty, advisories are unavailable.
+    """
     system_password: str = ""
-    replicas: int = 0  # Replicas of the event log in a broker cluster. 0 uses 3 if possible, and otherwise 1.
-    key: str = ""  # Path of the credentials file that a secured broker requires instead of a password.
+    # Replicas of the event log in a broker cluster. 0 uses 3 if possible, and otherwise 1.
+    replicas: int = 0
+    # Path of the credentials file that a secured broker requires instead of a password.
+    key: str = ""
     store: str = ""  # Name of the broker's store, if reknit manages the broker.
     role: str = ""  # Role to connect as with a credentials file. Empty uses the file's own role.
     job: str = "*"
@@ -45,13 +51,16 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
         If the broker is not secured, the endpoint is returned unchanged.
         """
-        return msgspec.structs.replace(self, role=role, job=job, member=member) if self.key else self
+        return (
+            msgspec.structs.replace(self, role=role, job=job, member=member) if self.key else self
+        )
 
 
 class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration that an agent and its workers receive.
 
-    A field is filled automatically from the field of the same name in `NodeSettings` or `JobSubmitted`.
+    A field is filled automatically from the field of the same name in `NodeSettings` or
+    `JobSubmitted`.
     """
 
     endpoint: Endpoint
@@ -59,60 +68,85 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     node: str
     secret: str = ""
-    host: str = "127.0.0.1"  # The address that workers listen on, which must be reachable from other nodes.
+    # The address that workers listen on, which must be reachable from other nodes.
+    host: str = "127.0.0.1"
     slots: int = 0
-    block_size: int = 0  # Micro-batches per block of the gradient sum. 0 uses the value in the script.
-    seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
+    block_size: int = 0
+    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    seed: int = -1
     min_nodes: int = 1  # Training waits until this many nodes have joined.
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.
     nproc_per_node: int = 0  # Number of workers per node at the start of the run.
     grace: float = 30.0  # Seconds between SIGTERM and SIGKILL during a drain.
     labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
-    unresponsive_timeout: float = 60.0  # Restart mode: seconds for which a rank or node may be unresponsive.
+    # Restart mode: seconds for which a rank or node may be unresponsive.
+    unresponsive_timeout: float = 60.0
     health_port: int = 0  # Port of the agent's health check endpoint. 0 disables it.
     checkpoint_dir: str = ""
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
     keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
-    checkpoint_keep: int = 3  # Number of object store checkpoints to keep in the node's local cache.
+    # Number of object store checkpoints to keep in the node's local cache.
+    checkpoint_keep: int = 3
     upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.
-    snapshot_memory: int = 0  # MiB per node for snapshots. 0 derives the budget from the free memory.
+    # MiB per node for snapshots. 0 derives the budget from the free memory.
+    snapshot_memory: int = 0
     resume: bool = False
-    """Whether the run may start from a checkpoint of an earlier run if no worker holds the training state."""
-    resume_run: str = ""  # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
+    """Whether the run may start from a checkpoint of an earlier run if no worker holds the training
+    state.
+    """
+    # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
+    resume_run: str = ""
     first_run: str = ""  # First run of the resumed lineage. Empty if this run starts a new lineage.
-    term: int | None = None  # The term in which this node has joined the run, or None if the run claims none.
-    init_from: str = ""  # Path of the initial weights, used if there is no checkpoint. May be empty.
+    # The term in which this node has joined the run, or None if the run claims none.
+    term: int | None = None
+    # Path of the initial weights, used if there is no checkpoint. May be empty.
+    init_from: str = ""
     init_digest: str = ""  # Hash of the initial weights.
-    shared_memory: bool = True  # Whether workers on the same host communicate through shared memory.
+    # Whether workers on the same host communicate through shared memory.
+    shared_memory: bool = True
     encrypt_links: bool = True  # Whether connections between workers use TLS in a secured cluster.
     overlap: bool = False  # Whether the reduction starts during the backward pass.
-    transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
+    # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
+    transport: str = "tcp"
     reduction: ReductionMethod = "auto"
     gradient_dtype: GradientDtype = "fp32"
     verify_weights: bool = False
-    """Whether the workers compare their weights at every step. The value is the same on all workers."""
-    numerics: Literal["strict", "relaxed"] = "strict"  # With `relaxed`, different gradients do not evict a worker.
+    """Whether the workers compare their weights at every step.
+
+    The value is the same on all workers.
+    """
+    # With `relaxed`, different gradients do not evict a worker.
+    numerics: Literal["strict", "relaxed"] = "strict"
     mode: Mode = "ring"
     max_restarts: int = 0  # Maximum number of worker restarts after failures, across the whole job.
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
     chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
-    data_dir: str = ""  # Directory of the file cache used by `reknit.open`. Empty disables the cache.
+    # Directory of the file cache used by `reknit.open`. Empty disables the cache.
+    data_dir: str = ""
     data_size: int = 0  # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
     data_copies: int = 2  # Number of nodes that cache each file.
 
 
-def matching_fields(target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()) -> dict[str, Any]:
+def matching_fields(
+    target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()
+) -> dict[str, Any]:
     """Collect keyword arguments for the struct class ``target`` from same-named attributes of ``sources``.
 
     Later sources take precedence. Fields listed in ``without`` are skipped.
     """
     names = [name for name in target.__struct_fields__ if name not in without]
-    return {name: getattr(source, name) for source in sources for name in names if hasattr(source, name)}
+    return {
+        name: getattr(source, name) for source in sources for name in names if hasattr(source, name)
+    }
 
 
 class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How one node starts its ranks in restart mode. Fields named after a torchrun flag have that flag's meaning."""
+    """How one node starts its ranks in restart mode.
+
+    Fields named after a torchrun flag have that flag's meaning.
+    """
 
     run_id: str = "none"  # The value of `--rdzv-id`, passed on as TORCHELASTIC_RUN_ID.
     role: str = "default"
@@ -123,17 +157,24 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     numa_binding: str = "off"
     log_dir: str = ""  # Empty selects a temporary directory.
     redirects: dict[int, int] = {}
-    """The output to redirect to log files, as a bit mask (1 is stdout, 2 is stderr) per local rank, or -1 for all."""
+    """The output to redirect to log files, as a bit mask (1 is stdout, 2 is stderr) per local rank,
+    or -1 for all.
+    """
     tee: dict[int, int] = {}  # Same format as `redirects`.
     local_ranks_filter: tuple[int, ...] = ()
     duplicate_stdout_filters: tuple[str, ...] = ()
     duplicate_stderr_filters: tuple[str, ...] = ()
     stop_signals: tuple[int, ...] = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-    """The value of `--signals-to-handle`. The agent forwards these signals to the ranks and then leaves the job."""
+    """The value of `--signals-to-handle`.
+
+    The agent forwards these signals to the ranks and then leaves the job.
+    """
     tf_config: bool = False  # Set TF_CONFIG for TensorFlow.
     allow_remote_ranks: bool = True  # False in a secured cluster without `--trust-network`.
     console: tuple[int, ...] = ()
-    """The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr, if any."""
+    """The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr,
+    if any.
+    """
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
@@ -147,8 +188,11 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     log_bytes: int = 0  # Size at which a worker's log file is rotated. 0 disables rotation.
     memory_bytes: int = 0  # Memory limit for all workers of the node together. 0 means no limit.
     evict_grace: float = 10.0
-    """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces it."""
-    join_timeout: float = 0.0  # Ring mode: seconds without a broker and without a step; 0 means no limit.
+    """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces
+    it.
+    """
+    # Ring mode: seconds without a broker and without a step; 0 means no limit.
+    join_timeout: float = 0.0
     failure_grace: float = 5.0  # Replaces `grace` when the ranks stop because of a failure.
     health_check: str = ""  # A shell command. Empty disables the check.
     health_check_timeout: float = 120.0
@@ -167,12 +211,15 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     worker: str
     incarnation: int
     attempt: int = 0
-    device: int = 0  # The device index that the agent has leased to this process. Only ring mode uses it.
-    sources: str = ""  # File with the script's source at the start of the run, written by the node's first worker.
+    # The device index that the agent has leased to this process. Only ring mode uses it.
+    device: int = 0
+    # File with the script's source at the start of the run, written by the node's first worker.
+    sources: str = ""
     trace: str = ""  # The `traceparent` of the trace that records this worker's startup.
     asked_at: int = 0  # Unix time in nanoseconds at which the agent requested this process.
     memory: tuple[str, ...] = ()  # The files in which the agent holds snapshots of the state.
-    local_workers: int = 1  # The number of workers that this node was started with. Other nodes may differ.
+    # The number of workers that this node was started with. Other nodes may differ.
+    local_workers: int = 1
 
     @property
     def alone(self) -> bool:
@@ -210,7 +257,8 @@ def from_env(name: str, kind: type[C]) -> C:
     value = os.environ.get(name, "")
     if not value:
         raise UsageError(
-            f"{name} is not set", hint="this process must be started by `reknit run`, `reknit up` or `reknit service`"
+            f"{name} is not set",
+            hint="this process must be started by `reknit run`, `reknit up` or `reknit service`",
         )
     if value.startswith("@"):
         value = Path(value[1:]).read_text(encoding="utf-8")

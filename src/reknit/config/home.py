@@ -83,7 +83,10 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, NodeRun] = {}
     checkpoint_dir: str = ""  # Checkpoint directory of the latest run on this machine.
     ended: str = ""
-    """The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed."""
+    """The outcome of the job's latest run.
+
+    Empty while `reknit run` is running, or if it was killed.
+    """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -146,8 +149,8 @@ class ControlDirectory:
     def control(self, owner: str, *, wait: float = 0.0) -> Iterator[bool]:
         """Acquire the file lock that a process must hold to run a broker in this directory.
 
-        The context manager yields False if another process holds the lock. The kernel releases the lock when the
-        process exits, even after a crash.
+        The context manager yields False if another process holds the lock. The kernel releases the
+        lock when the process exits, even after a crash.
         """
         with _lock_file(self.path / "control.lock") as fd:
             acquired = lock(fd, wait)
@@ -196,7 +199,10 @@ class JobDirectory(ControlDirectory):
 
     @contextlib.contextmanager
     def reserve(self) -> Iterator[bool]:
-        """Lock the job's name for a single-node run. Yield False if another `reknit run` command holds the lock."""
+        """Lock the job's name for a single-node run.
+
+        Yield False if another `reknit run` command holds the lock.
+        """
         with _lock_file(self.path / "name.lock") as fd:
             yield lock(fd)
 
@@ -231,7 +237,9 @@ class JobDirectory(ControlDirectory):
         """Return the checkpoint directory of the job's latest run on this machine."""
         return self.runs().checkpoint_dir or str(self.checkpoints)
 
-    def note(self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = "") -> None:
+    def note(
+        self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = ""
+    ) -> None:
         """Record a node's processes in the job's `run.json`, or remove the entry `name` if `node` is None.
 
         A file lock protects against concurrent updates.
@@ -314,7 +322,10 @@ def _lock_file(path: Path) -> Iterator[int]:
 
 
 def lock(fd: int, wait: float = 0.0) -> bool:
-    """Take an exclusive `flock` on an open file. Return False if it is not available within `wait` seconds."""
+    """Take an exclusive `flock` on an open file.
+
+    Return False if it is not available within `wait` seconds.
+    """
     deadline = time.monotonic() + wait
     while True:
         try:
@@ -327,9 +338,13 @@ def lock(fd: int, wait: float = 0.0) -> bool:
 
 
 def name_holder(fd: int, holder: str) -> None:
-    """Write the name of its holder to a lock file. The lock also works if a full disk prevents that."""
+    """Write the name of its holder to a lock file.
+
+    The lock also works if a full disk prevents that.
+    """
     with contextlib.suppress(OSError):
-        os.truncate(fd, os.pwrite(fd, holder.encode(), 0))  # Truncating first would release the file's block.
+        # Truncating first would release the file's block.
+        os.truncate(fd, os.pwrite(fd, holder.encode(), 0))
 
 
 def read_endpoint(file: Path) -> Endpoint | None:
@@ -341,7 +356,10 @@ def read_endpoint(file: Path) -> Endpoint | None:
 
 
 def stored_secret(file: Path) -> str:
-    """Return the secret stored in `file`. If the file does not exist, create it with a random secret."""
+    """Return the secret stored in `file`.
+
+    If the file does not exist, create it with a random secret.
+    """
     if not file.exists():
         new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
         write_private(new, secrets.token_hex(SECRET_BYTES).encode())

@@ -1,6 +1,7 @@
 """Polls the host list of `--discover` from a script or a file, and resolves the names in it.
 
-If a read fails, the last valid list stays in effect. Each change and each problem is reported once::
+If a read fails, the last valid list stays in effect. Each change and each problem is reported
+once::
 
     watch = HostListWatcher(source, own="10.0.0.7")
     while True:
@@ -53,7 +54,9 @@ def source_of(text: str) -> Source:
     kind, _, where = text.strip().partition(":")
     where = where.strip()
     if kind not in {"script", "file"} or not where:
-        raise UsageError(f"invalid host discovery source {text!r}", hint="use script:PATH or file:PATH")
+        raise UsageError(
+            f"invalid host discovery source {text!r}", hint="use script:PATH or file:PATH"
+        )
     path = str(Path(where).expanduser().absolute())
     return Source("script", path) if kind == "script" else Source("file", path)
 
@@ -84,8 +87,8 @@ def _file(path: str) -> str:
 
 async def _run(path: str, timeout: float) -> str:
     hint = (
-        f"the script must be executable, print HOST:SLOTS lines and exit with code 0 within {timeout:g} s; run it "
-        "manually to check"
+        "the script must be executable, print HOST:SLOTS lines and exit with code 0 within "
+        f"{timeout:g} s; run it manually to check"
     )
     try:
         # A new session lets us kill the script's children too, and shields the script from Ctrl-C.
@@ -98,12 +101,16 @@ async def _run(path: str, timeout: float) -> str:
             start_new_session=True,
         )
     except OSError as error:
-        raise UsageError(f"the script cannot be run: {error.strerror or error}", hint=hint) from error
+        raise UsageError(
+            f"the script cannot be run: {error.strerror or error}", hint=hint
+        ) from error
     assert process.stdout is not None
     assert process.stderr is not None
     try:
         async with asyncio.timeout(timeout):
-            out, stderr_bytes = await asyncio.gather(_read_limited(process.stdout), _read_limited(process.stderr))
+            out, stderr_bytes = await asyncio.gather(
+                _read_limited(process.stdout), _read_limited(process.stderr)
+            )
             code = await process.wait()
     except TimeoutError:
         raise UsageError(f"the script timed out after {timeout:g} s", hint=hint) from None
@@ -113,14 +120,21 @@ async def _run(path: str, timeout: float) -> str:
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     if code:
-        outcome = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        outcome = (
+            f"was killed by {signal.Signals(-code).name}"
+            if code < 0
+            else f"exited with code {code}"
+        )
         last = stderr_bytes.decode(errors="replace").strip().splitlines()[-1:]
         raise UsageError(": ".join([outcome, *last]), hint=hint)
     return _decoded(out)
 
 
 async def _read_limited(stream: asyncio.StreamReader) -> bytes:
-    """Read a subprocess's output until EOF. Data beyond `MAX_BYTES` is discarded, so that the process never blocks."""
+    """Read a subprocess's output until EOF.
+
+    Data beyond `MAX_BYTES` is discarded, so that the process never blocks.
+    """
     kept = bytearray()
     while chunk := await stream.read(1 << 16):
         kept += chunk[: max(0, MAX_BYTES + 1 - len(kept))]
@@ -130,18 +144,23 @@ async def _read_limited(stream: asyncio.StreamReader) -> bytes:
 def _decoded(data: bytes) -> str:
     if len(data) > MAX_BYTES:
         raise UsageError(
-            f"the host list is larger than {MAX_BYTES >> 20} MiB", hint="list only one HOST or HOST:SLOTS per line"
+            f"the host list is larger than {MAX_BYTES >> 20} MiB",
+            hint="list only one HOST or HOST:SLOTS per line",
         )
     try:
         return data.decode()
     except UnicodeDecodeError as error:
         raise UsageError(
-            f"the host list is not valid text: {error.reason} at byte {error.start}", hint="use UTF-8"
+            f"the host list is not valid text: {error.reason} at byte {error.start}",
+            hint="use UTF-8",
         ) from error
 
 
 async def resolve_host(host: str) -> tuple[str, ...]:
-    """Return the sorted, unique addresses of a host. Raise `UsageError` if the lookup fails or times out."""
+    """Return the sorted, unique addresses of a host.
+
+    Raise `UsageError` if the lookup fails or times out.
+    """
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT):
@@ -153,7 +172,8 @@ async def resolve_host(host: str) -> tuple[str, ...]:
     else:
         return tuple(sorted({str(address[0]) for _, _, _, _, address in found}))
     raise UsageError(
-        f"the name {host!r} does not resolve: {why}", hint=f"check with `getent hosts {host}` on this machine"
+        f"the name {host!r} does not resolve: {why}",
+        hint=f"check with `getent hosts {host}` on this machine",
     )
 
 
@@ -163,7 +183,8 @@ class HostListWatcher:
     def __init__(self, source: Source, *, own: str = "") -> None:
         self.source = source
         self.hosts: tuple[ListedHost, ...] = ()
-        self._own = own  # This machine's external address, added for listed hosts that resolve to loopback.
+        # This machine's external address, added for listed hosts that resolve to loopback.
+        self._own = own
         self._known: dict[str, tuple[str, ...]] = {}
         self._problems: dict[str, str] = {}
         self._messages: list[str] = []
@@ -182,9 +203,12 @@ class HostListWatcher:
             self._problems.pop(removed, None)
             self._known.pop(removed, None)
         semaphore = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
-        await asyncio.gather(*(self._look_up(host, semaphore) for host in self._names_to_resolve(listed)))
+        await asyncio.gather(
+            *(self._look_up(host, semaphore) for host in self._names_to_resolve(listed))
+        )
         hosts = tuple(
-            ListedHost(host=host, slots=slots, addresses=self._known.get(host, ())) for host, slots in listed.items()
+            ListedHost(host=host, slots=slots, addresses=self._known.get(host, ()))
+            for host, slots in listed.items()
         )
         if hosts == self.hosts:
             return None
@@ -193,7 +217,8 @@ class HostListWatcher:
 
     def take_messages(self) -> list[str]:
         """Return and clear the pending messages about host discovery errors and their resolution."""
-        news, self._messages = self._messages, []
+        news = self._messages
+        self._messages = []
         return news
 
     def _names_to_resolve(self, listed: Iterable[str]) -> list[str]:
@@ -212,14 +237,17 @@ class HostListWatcher:
                 found = set(await resolve_host(host))
         except UsageError as error:
             consequence = (
-                f"keeping its last address {known[0]}" if known else "it will match only a node with exactly that name"
+                f"keeping its last address {known[0]}"
+                if known
+                else "it will match only a node with exactly that name"
             )
             self._report_problem(host, f"{self.source}: {error}; {consequence} ({error.hint})")
             return
         self._report_resolved(host, f"{self.source}: {host} resolves again")
         if self._own and any(_is_loopback(address) for address in found):
             found.add(self._own)
-        # A DNS reply may contain only some of a name's addresses. Accumulate them, so that the list stays stable.
+        # A DNS reply may contain only some of a name's addresses. Accumulate them, so that the list
+        # stays stable.
         self._known[host] = tuple(sorted(found.union(known)))
 
     def _report_problem(self, about: str, text: str) -> None:

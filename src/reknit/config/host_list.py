@@ -1,7 +1,7 @@
 """Parses the host list of `--discover`, and matches nodes to its entries. All functions are pure.
 
-Each line is `host` or `host:slots`, as in the output of Horovod's discovery scripts. `reknit.config.host_discovery`
-reads the list and resolves the names in it.
+Each line is `host` or `host:slots`, as in the output of Horovod's discovery scripts.
+`reknit.config.host_discovery` reads the list and resolves the names in it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ _NAME = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252}[A-Za-z0-9_])?\.?")
 def parse(text: str) -> dict[str, int]:
     """Parse a host list into a mapping from hosts to worker counts, in which 0 means that no count was given.
 
-    Blank lines and `#` comments are ignored. An IPv6 address with a count needs brackets: `[fd00::7]:4`.
+    Blank lines and `#` comments are ignored. An IPv6 address with a count needs brackets:
+    `[fd00::7]:4`.
 
     Raises:
-        UsageError: If any line is invalid or the list is empty. A partial list is never returned, because the missing
-            hosts would be drained.
+        UsageError: If any line is invalid or the list is empty. A partial list is never returned,
+            because the missing hosts would be drained.
     """
     hosts: dict[str, int] = {}
     for number, line in enumerate(text.splitlines(), 1):
@@ -41,18 +42,24 @@ def parse(text: str) -> dict[str, int]:
         if len(hosts) > MAX_HOSTS:
             raise _line_error(number, entry, f"there are more than {MAX_HOSTS} hosts")
     if not hosts:
-        raise UsageError("the host list is empty", hint="list at least one host; to stop the job, use `reknit stop`")
+        raise UsageError(
+            "the host list is empty",
+            hint="list at least one host; to stop the job, use `reknit stop`",
+        )
     return hosts
 
 
 def _parse_line(entry: str, number: int) -> tuple[str, int]:
-    host, slots = entry, ""
+    host = entry
+    slots = ""
     if entry.startswith("["):
         host, closed, rest = entry[1:].partition("]")
         if not closed:
             raise _line_error(number, entry, "missing closing bracket")
         if rest and not rest.startswith(":"):
-            raise _line_error(number, entry, "expected a colon and a number after the closing bracket")
+            raise _line_error(
+                number, entry, "expected a colon and a number after the closing bracket"
+            )
         slots = rest[1:]
         has_count = bool(rest)
     elif entry.count(":") == 1:
@@ -61,7 +68,9 @@ def _parse_line(entry: str, number: int) -> tuple[str, int]:
     else:
         has_count = False
     if has_count and not (slots.isascii() and slots.isdecimal() and 0 < int(slots) <= MAX_SLOTS):
-        raise _line_error(number, entry, f"invalid worker count {slots!r} (expected 1 to {MAX_SLOTS})")
+        raise _line_error(
+            number, entry, f"invalid worker count {slots!r} (expected 1 to {MAX_SLOTS})"
+        )
     if ":" in host:
         try:
             host = str(ipaddress.IPv6Address(host))
@@ -74,7 +83,10 @@ def _parse_line(entry: str, number: int) -> tuple[str, int]:
 
 def _line_error(number: int, entry: str, why: str) -> UsageError:
     shown = entry if len(entry) <= 80 else entry[:79] + "…"
-    return UsageError(f"line {number} of the host list, {shown!r}: {why}", hint="write one HOST or HOST:SLOTS per line")
+    return UsageError(
+        f"line {number} of the host list, {shown!r}: {why}",
+        hint="write one HOST or HOST:SLOTS per line",
+    )
 
 
 class HostIndex:

@@ -8,10 +8,14 @@ from collections.abc import Iterable, Mapping
 from reknit._utils.errors import UsageError
 
 MAX_BYTES = 256  # Maximum total size of a node's labels, which must fit in a gossip datagram.
-HOSTNAME = "hostname"  # Set on every node, so that host lists can refer to the node by its host name.
+# Set on every node, so that host lists can refer to the node by its host name.
+HOSTNAME = "hostname"
 SPEED = "speed"  # The speed of the node's workers, relative to those on nodes without this label.
 LEVELS = ("region", "zone", "rack")
-"""The labels that describe a node's location, from coarse to fine. Nodes that lack a label are grouped together."""
+"""The labels that describe a node's location, from coarse to fine.
+
+Nodes that lack a label are grouped together.
+"""
 _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 
@@ -27,18 +31,27 @@ def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
             continue
         key, _, value = part.partition("=")
         if not (_KEY.fullmatch(key) and _VALUE.fullmatch(value)):
-            raise UsageError(f"invalid label {part!r}: expected KEY=VALUE", hint="for example, --label rack=r7")
+            raise UsageError(
+                f"invalid label {part!r}: expected KEY=VALUE", hint="for example, --label rack=r7"
+            )
         if labels.setdefault(key, value) != value:
             raise UsageError(
-                f"the label {key!r} is set twice: {labels[key]!r} and {value!r}", hint="remove one of the values"
+                f"the label {key!r} is set twice: {labels[key]!r} and {value!r}",
+                hint="remove one of the values",
             )
     if SPEED in labels and speed_of(labels) is None:
         raise UsageError(
             f"invalid label speed={labels[SPEED]}: expected a positive number",
-            hint="use --label speed=0.5 for a node whose workers are half as fast as those on unlabeled nodes",
+            hint=(
+                "use --label speed=0.5 for a node whose workers are half as fast as those on "
+                "unlabeled nodes"
+            ),
         )
     if len(text_of(labels).encode()) > MAX_BYTES:
-        raise UsageError(f"the labels exceed {MAX_BYTES} characters in total", hint="remove or shorten some labels")
+        raise UsageError(
+            f"the labels exceed {MAX_BYTES} characters in total",
+            hint="remove or shorten some labels",
+        )
     return labels
 
 

@@ -1,8 +1,8 @@
 """Checks the settings of `reknit run` against the mode of the job. All functions are pure.
 
-A flag belongs to one command, so a flag of the other mode is an error. Jobs of both modes can share environment
-variables and config files, so their values are dropped with a warning. In both cases, the code that reads a setting
-never receives a value that was meant for the other mode.
+A flag belongs to one command, so a flag of the other mode is an error. Jobs of both modes can share
+environment variables and config files, so their values are dropped with a warning. In both cases,
+the code that reads a setting never receives a value that was meant for the other mode.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ class _Mismatch:
 
     name: str
     value: Any
-    items: tuple[str, ...] = ()  # The items of the value that need the other mode, unless the whole setting does.
+    # The items of the value that need the other mode, unless the whole setting does.
+    items: tuple[str, ...] = ()
 
     def describe(self, setting: str) -> str:
         return f"{setting} {','.join(self.items)}" if self.items else setting
@@ -35,7 +36,9 @@ class _Mismatch:
         return self.describe(flag)
 
     def remove_from(self, settings: Settings) -> Settings:
-        if self.items and (remaining := [item for item in split_list(self.value) if item not in self.items]):
+        if self.items and (
+            remaining := [item for item in split_list(self.value) if item not in self.items]
+        ):
             return settings.with_value(self.name, ",".join(remaining), settings.sources[self.name])
         return settings.with_value(self.name, about(self.name).default, "default")
 
@@ -48,7 +51,9 @@ def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
     """
     (other,) = set(BOTH) - {settings.mode}
     mismatches = list(_find_mismatches(settings))
-    if flags := [mismatch.as_flag() for mismatch in mismatches if settings.is_from_flag(mismatch.name)]:
+    if flags := [
+        mismatch.as_flag() for mismatch in mismatches if settings.is_from_flag(mismatch.name)
+    ]:
         listed = ", ".join(flags)
         raise UsageError(
             f"{listed} can be used only in {other} mode, but this job runs in {settings.mode} mode",
@@ -57,7 +62,10 @@ def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
     warnings = []
     for mismatch in mismatches:
         source = settings.sources[mismatch.name]
-        warnings.append(f"ignoring {mismatch.describe(mismatch.name)} (from {source}), which only {other} mode uses")
+        warnings.append(
+            f"ignoring {mismatch.describe(mismatch.name)} (from {source}), which only {other} "
+            "mode uses"
+        )
         settings = mismatch.remove_from(settings)
     return settings, warnings
 

@@ -1,7 +1,8 @@
 """Resolves each setting from a flag, an environment variable, a config file or its default, in that order.
 
-The config file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working directory. Only the
-top-level command reads this file. Its child processes receive their settings through the environment.
+The config file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working
+directory. Only the top-level command reads this file. Its child processes receive their settings
+through the environment.
 """
 
 from __future__ import annotations
@@ -18,13 +19,16 @@ from .settings import GROUPS, NAMES, Settings, about, env_names, flag_of, get_he
 from .value_types import InvalidValueError, convert
 
 G = TypeVar("G")
-_Given = dict[str, tuple[Any, str]]  # The unconverted value and its source, by the name of the setting.
+# The unconverted value and its source, by the name of the setting.
+_Given = dict[str, tuple[Any, str]]
 
 FILE = "reknit.toml"
 PYPROJECT = "pyproject.toml"
 
-MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"  # The file to which the monitor writes the dashboard's port.
-MEMORY_LIMIT = "REKNIT_MEMORY_LIMIT"  # Replaces the memory limit of the machine or cgroup in tests, in MiB.
+# The file to which the monitor writes the dashboard's port.
+MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
+# Replaces the memory limit of the machine or cgroup in tests, in MiB.
+MEMORY_LIMIT = "REKNIT_MEMORY_LIMIT"
 
 INTERNAL_ENV = (
     MONITOR_PORT_FILE,
@@ -40,8 +44,13 @@ INTERNAL_ENV = (
 )
 """Environment variables that reknit uses internally to configure its child processes."""
 
-SECRET_ENV = tuple(variable for name in NAMES if about(name).metadata["secret"] for variable in env_names(name))
-"""Environment variables that hold secrets. The agent, and therefore the user's script, must not inherit them."""
+SECRET_ENV = tuple(
+    variable for name in NAMES if about(name).metadata["secret"] for variable in env_names(name)
+)
+"""Environment variables that hold secrets.
+
+The agent, and therefore the user's script, must not inherit them.
+"""
 
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
@@ -69,7 +78,9 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -
         InvalidSettingError: If a value does not match the type of its setting.
         UsageError: If the config file cannot be read, or has a key that is not a setting.
     """
-    from_flags = {name: (value, f"flag {flag_of(name)}") for name, value in flags.items() if value is not None}
+    from_flags = {
+        name: (value, f"flag {flag_of(name)}") for name, value in flags.items() if value is not None
+    }
     given = _given_in_directory(directory) | _given_in_environment(env) | from_flags
     return Settings(
         **{attribute: _build(group, given) for attribute, group in GROUPS.items()},
@@ -85,12 +96,22 @@ def from_environment(group: type[G], env: Mapping[str, str]) -> G:
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return each unrecognized `REKNIT_*` environment variable, paired with the most similar valid name, if any."""
     known = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
-    return [(v, closest_match(v, known)) for v in sorted(env) if v.startswith("REKNIT_") and v not in known]
+    return [
+        (v, closest_match(v, known))
+        for v in sorted(env)
+        if v.startswith("REKNIT_") and v not in known
+    ]
 
 
 def _build(group: type[G], given: _Given) -> G:
     types = get_type_hints(group, include_extras=True)
-    return group(**{name: _convert(name, kind, *given[name]) for name, kind in types.items() if name in given})
+    return group(
+        **{
+            name: _convert(name, kind, *given[name])
+            for name, kind in types.items()
+            if name in given
+        }
+    )
 
 
 def _convert(name: str, kind: Any, value: Any, source: str) -> Any:

@@ -11,7 +11,8 @@ from reknit._utils.errors import UsageError
 
 EFFICIENCY = 0.8
 HINT = (
-    "use efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; prefix it with `act,` to scale automatically"
+    "use efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; prefix it with `act,` "
+    "to scale automatically"
 )
 _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
@@ -21,10 +22,12 @@ class Goal:
     """The objective of the autoscaler, its limits, and whether it scales the job or only makes suggestions."""
 
     kind: Literal["efficiency", "deadline", "cost"] = "efficiency"
-    value: float = EFFICIENCY  # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
+    # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
+    value: float = EFFICIENCY
     act: bool = False  # Whether to scale the job, instead of only suggesting a number of workers.
     least: int = 1  # Minimum number of workers.
-    most: int = 0  # Maximum number of workers. 0 leaves only the limits of node capacity and micro-batch count.
+    # Maximum number of workers. 0 leaves only the limits of node capacity and micro-batch count.
+    most: int = 0
 
     def by(self, now: float) -> Goal:
         """Return a copy of the autoscaling goal with a relative deadline converted to Unix time, starting at `now`."""
@@ -32,7 +35,8 @@ class Goal:
         return dataclasses.replace(self, value=now + self.value) if is_relative else self
 
 
-_MIN_UNIX_TIME = 1e9  # A deadline at or above this value is a Unix time, and a smaller one is a duration.
+# A deadline at or above this value is a Unix time, and a smaller one is a duration.
+_MIN_UNIX_TIME = 1e9
 
 
 def parse(text: str) -> Goal | None:
@@ -48,7 +52,9 @@ def parse(text: str) -> Goal | None:
     for option in options:
         goal = _apply_option(goal, option)
     if goal.most and goal.most < goal.least:
-        raise UsageError(f"invalid autoscaling goal: max={goal.most} is below min={goal.least}", hint=HINT)
+        raise UsageError(
+            f"invalid autoscaling goal: max={goal.most} is below min={goal.least}", hint=HINT
+        )
     return goal
 
 
@@ -71,11 +77,19 @@ def _apply_option(goal: Goal, option: str) -> Goal:
         case "cost", "":
             return change(goal, kind="cost", value=0.0)
         case "efficiency", argument:
-            return change(goal, kind="efficiency", value=_parse_efficiency(argument) if argument else EFFICIENCY)
+            return change(
+                goal,
+                kind="efficiency",
+                value=_parse_efficiency(argument) if argument else EFFICIENCY,
+            )
         case "deadline", argument if argument:
             return change(goal, kind="deadline", value=_parse_deadline(argument))
         case ("min" | "max") as bound, argument if argument.isdecimal() and int(argument) > 0:
-            return change(goal, least=int(argument)) if bound == "min" else change(goal, most=int(argument))
+            return (
+                change(goal, least=int(argument))
+                if bound == "min"
+                else change(goal, most=int(argument))
+            )
     raise UsageError(f"invalid autoscaling goal {option!r}", hint=HINT)
 
 
@@ -97,4 +111,6 @@ def _parse_deadline(text: str) -> float:
     try:
         return datetime.datetime.fromisoformat(text).timestamp()
     except ValueError:
-        raise UsageError(f"invalid deadline={text}: expected a duration or a date and time", hint=HINT) from None
+        raise UsageError(
+            f"invalid deadline={text}: expected a duration or a date and time", hint=HINT
+        ) from None

@@ -1,17 +1,22 @@
-"""Declares every setting: its type, default, modes and help text. `reknit.config.resolve` finds the values.
+"""Declares every setting: its type, default, modes and help text.
 
-A setting has one name everywhere: `slots` here, the flag `--slots` of `reknit run`, the variable `REKNIT_SLOTS`, and
-`slots = 8` in `reknit.toml`. Settings that torchrun also has are read from its `PET_*` variables too.
+`reknit.config.resolve` finds the values.
 
-To add a flag to `reknit run`, add a field to one of the groups below. The flag, the variable, the TOML key and the row
-in `reknit config show` are generated from it. The value is then copied to every field of the same name:
+A setting has one name everywhere: `slots` here, the flag `--slots` of `reknit run`, the variable
+`REKNIT_SLOTS`, and `slots = 8` in `reknit.toml`. Settings that torchrun also has are read from its
+`PET_*` variables too.
 
-- `JobSettings` and `CheckpointSettings` are copied to `JobSubmitted` (`events/job.py`), which the services read.
-- `JobSubmitted` and `NodeSettings` are copied to `RunContext` (`config/child_process_env.py`), which agents and workers
-  read.
+To add a flag to `reknit run`, add a field to one of the groups below. The flag, the variable, the
+TOML key and the row in `reknit config show` are generated from it. The value is then copied to
+every field of the same name:
 
-The `modes` of a setting are those whose code reads it. `reknit.config.modes` checks them, and they select the section
-in `--help` and in the reference.
+- `JobSettings` and `CheckpointSettings` are copied to `JobSubmitted` (`events/job.py`), which the
+  services read.
+- `JobSubmitted` and `NodeSettings` are copied to `RunContext` (`config/child_process_env.py`),
+  which agents and workers read.
+
+The `modes` of a setting are those whose code reads it. `reknit.config.modes` checks them, and they
+select the section in `--help` and in the reference.
 """
 
 from __future__ import annotations
@@ -82,12 +87,16 @@ def _setting(
         default: The value if no flag, variable or file sets one.
         doc: The help text.
         modes: The modes that use the setting: `RESTART`, `RING` or `BOTH`.
-        value_modes: The modes of single values, if they differ. In a list, this refers to an item or to its key.
+        value_modes: The modes of single values, if they differ. In a list, this refers to an item
+            or to its key.
         also: Environment variables besides `REKNIT_<NAME>`.
-        flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run` has no flag.
-        metavar: The name of the value in the help. The default is N for integers and SECONDS for other numbers.
+        flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run`
+            has no flag.
+        metavar: The name of the value in the help. The default is N for integers and SECONDS for
+            other numbers.
         hidden: Omit the flag from `--help`.
-        secret: Mask the value in `reknit config show` and in error messages, and withhold it from the user's script.
+        secret: Mask the value in `reknit config show` and in error messages, and withhold it from
+            the user's script.
         exported: Pass the value to child processes as `REKNIT_<NAME>`.
     """
     metadata = {
@@ -97,7 +106,9 @@ def _setting(
         "also": also,
         "flags": None if flags is None else tuple(flags.split()),
         "metavar": metavar
-        or ("N" if isinstance(default, int) else "SECONDS" if isinstance(default, float) else "TEXT"),
+        or (
+            "N" if isinstance(default, int) else "SECONDS" if isinstance(default, float) else "TEXT"
+        ),
         "hidden": hidden,
         "secret": secret,
         "exported": exported,
@@ -116,30 +127,32 @@ class JobSettings:
 
     job: JobName = _setting(
         "",
-        "Name of the job. Default: derived from the Slurm job and the command, or else from --rdzv-id or the script.",
+        "Name of the job. Default: derived from the Slurm job and the command, or else from "
+        "--rdzv-id or the script.",
         modes=BOTH,
         flags="--job -j",
         metavar="NAME",
     )
     run_id: str = _setting(
         "",
-        "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node that starts after "
-        "the run has finished exits without training. Default: the Slurm job and step ID.",
+        "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node "
+        "that starts after the run has finished exits without training. Default: the Slurm job "
+        "and step ID.",
         modes=BOTH,
         metavar="ID",
     )
     nnodes: NodeRange = _setting(
         ONE_NODE,
-        "Number of nodes, or a range MIN:MAX for an elastic job. Restart mode also accepts MIN:MAX:STEP and a list "
-        "such as 1,2,4, and keeps further nodes as spares.",
+        "Number of nodes, or a range MIN:MAX for an elastic job. Restart mode also accepts "
+        "MIN:MAX:STEP and a list such as 1,2,4, and keeps further nodes as spares.",
         modes=BOTH,
         also=("PET_NNODES",),
         metavar="MIN:MAX",
     )
     nproc_per_node: WorkerCount = _setting(
         1,
-        "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of that type; `auto` "
-        "uses accelerators if there are any, and CPUs otherwise.",
+        "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of "
+        "that type; `auto` uses accelerators if there are any, and CPUs otherwise.",
         modes=BOTH,
         also=("PET_NPROC_PER_NODE",),
         metavar="N|auto|gpu|cpu",
@@ -152,15 +165,16 @@ class JobSettings:
     )
     block_size: NonNegativeInt = _setting(
         0,
-        "Number of consecutive micro-batches whose gradients are added first. A worker needs one gradient "
-        "buffer per block, so set this to the number of micro-batches per worker to save memory. The value affects "
-        "rounding. 0 uses the value in the script, which defaults to 1.",
+        "Number of consecutive micro-batches whose gradients are added first. A worker needs one "
+        "gradient buffer per block, so set this to the number of micro-batches per worker to "
+        "save memory. The value affects rounding. 0 uses the value in the script, which defaults "
+        "to 1.",
         modes=RING,
     )
     seed: OptionalIndex = _setting(
         -1,
-        "Seed for Python, NumPy and torch, set in every process before the script starts. With -1, no seed is "
-        "set, unless --ring is used, which selects a seed for each run.",
+        "Seed for Python, NumPy and torch, set in every process before the script starts. With "
+        "-1, no seed is set, unless --ring is used, which selects a seed for each run.",
         modes=BOTH,
     )
     spares: NonNegativeInt = _setting(
@@ -171,47 +185,53 @@ class JobSettings:
     )
     ring: bool = _setting(
         False,
-        "Run in ring mode, in which training continues without a restart when a worker fails. Scripts that call "
-        "`reknit.join()` or `reknit.lease()` need this flag.",
+        "Run in ring mode, in which training continues without a restart when a worker fails. "
+        "Scripts that call `reknit.join()` or `reknit.lease()` need this flag.",
         modes=BOTH,
     )
     tf_config: bool = _setting(
-        False, "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.", modes=RESTART
+        False,
+        "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.",
+        modes=RESTART,
     )
     max_restarts: NonNegativeInt = _setting(
         100,
-        "Maximum number of restarts in the whole job. If this is not set, restart mode counts only restarts without "
-        "progress in between, and also stops when the same failure repeats without progress.",
+        "Maximum number of restarts in the whole job. If this is not set, restart mode counts "
+        "only restarts without progress in between, and also stops when the same failure repeats "
+        "without progress.",
         modes=BOTH,
         also=("PET_MAX_RESTARTS",),
     )
     stuck_after: NonNegativeFloat = _setting(
         0.0,
-        "Seconds that the other workers wait for an unresponsive worker before it is treated as failed. With 0, "
-        "ring mode uses 120 seconds and restart mode has no limit.",
+        "Seconds that the other workers wait for an unresponsive worker before it is treated as "
+        "failed. With 0, ring mode uses 120 seconds and restart mode has no limit.",
         modes=BOTH,
     )
     unresponsive_timeout: PositiveFloat = _setting(
         60.0,
         "Seconds for which a node may send no heartbeats, or a rank may be suspended, before the "
-        "ranks restart. A job that cannot restart without the node waits for the join_timeout of --rdzv-conf instead.",
+        "ranks restart. A job that cannot restart without the node waits for the join_timeout of "
+        "--rdzv-conf instead.",
         modes=RESTART,
     )
     hang_alert_after: PositiveFloat = _setting(
         30.0,
-        "Seconds that the other ranks wait for a rank in a collective before an alert reports that rank as hung.",
+        "Seconds that the other ranks wait for a rank in a collective before an alert reports "
+        "that rank as hung.",
         modes=RESTART,
     )
     test_resume: bool = _setting(
         False,
-        "Restart the ranks on purpose early in the job and in its second epoch, and check that reknit.State repeats "
-        "the following steps exactly. The job fails if a resume differs, and continues otherwise.",
+        "Restart the ranks on purpose early in the job and in its second epoch, and check that "
+        "reknit.State repeats the following steps exactly. The job fails if a resume differs, "
+        "and continues otherwise.",
         modes=RESTART,
     )
     test_resume_at: NonNegativeInt = _setting(
         0,
-        "Test a resume from this step, with or without the tests of --test-resume. Choose a step at which all state "
-        "of the script has changed at least once. 0 disables this test.",
+        "Test a resume from this step, with or without the tests of --test-resume. Choose a step "
+        "at which all state of the script has changed at least once. 0 disables this test.",
         modes=RESTART,
     )
     on_resume_mismatch: Literal["alert", "stop"] = _setting(
@@ -223,15 +243,17 @@ class JobSettings:
     )
     on_numerical_fault: Literal["rollback", "alert"] = _setting(
         "rollback",
-        "Response if a tensor in reknit.State becomes NaN or infinite, or if DDP replicas start to differ. "
-        "`rollback` repeats the steps since the last good state, and `alert` only raises an alert.",
+        "Response if a tensor in reknit.State becomes NaN or infinite, or if DDP replicas start "
+        "to differ. `rollback` repeats the steps since the last good state, and `alert` only "
+        "raises an alert.",
         modes=RESTART,
         metavar="rollback|alert",
     )
     allow_dataset_change: bool = _setting(
         False,
-        "Let reknit.State resume although the length of the dataset has changed. Training continues at the saved "
-        "batch number, so the interrupted epoch may repeat some samples and omit others.",
+        "Let reknit.State resume although the length of the dataset has changed. Training "
+        "continues at the saved batch number, so the interrupted epoch may repeat some samples "
+        "and omit others.",
         modes=RESTART,
     )
     verify_weights: bool = _setting(
@@ -239,32 +261,35 @@ class JobSettings:
     )
     numerics: Literal["strict", "relaxed"] = _setting(
         "strict",
-        "How to treat a worker whose numerical settings or gradients differ from those of the other workers. `strict` "
-        "rejects the worker, but allows different hardware and gradients on GPUs without deterministic algorithms. "
-        "`relaxed` admits it, so the run is not bitwise reproducible. The weights must still be identical.",
+        "How to treat a worker whose numerical settings or gradients differ from those of the "
+        "other workers. `strict` rejects the worker, but allows different hardware and gradients "
+        "on GPUs without deterministic algorithms. `relaxed` admits it, so the run is not "
+        "bitwise reproducible. The weights must still be identical.",
         modes=RING,
         metavar="strict|relaxed",
     )
     transport: Literal["tcp", "nccl", "gloo"] = _setting(
         "tcp",
-        "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and `nccl` sends from "
-        "GPU to GPU. Both sum the gradients in the same order.",
+        "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and `nccl` "
+        "sends from GPU to GPU. Both sum the gradients in the same order.",
         modes=RING,
         metavar="tcp|nccl",  # Tests use `gloo`, which runs the code of `nccl` on CPUs.
     )
     reduction: Literal["auto", "ring", "servers"] = _setting(
         "auto",
-        "Who adds the gradients in ring mode and with reknit.State. `ring` uses only the workers, `servers` uses the "
-        "job's reduction servers while any are left, and `auto` uses the servers if their measured bandwidth makes "
-        "them faster. In ring mode, the result is the same. With reknit.State, `servers` replaces DDP's all-reduce, "
-        "which changes rounding, and `auto` considers the servers only with --gradient-dtype bf16.",
+        "Who adds the gradients in ring mode and with reknit.State. `ring` uses only the "
+        "workers, `servers` uses the job's reduction servers while any are left, and `auto` uses "
+        "the servers if their measured bandwidth makes them faster. In ring mode, the result is "
+        "the same. With reknit.State, `servers` replaces DDP's all-reduce, which changes "
+        "rounding, and `auto` considers the servers only with --gradient-dtype bf16.",
         modes=BOTH,
         metavar="auto|ring|servers",
     )
     gradient_dtype: Literal["fp32", "bf16"] = _setting(
         "fp32",
-        "Precision in which gradients are sent and added in ring mode and with reknit.State. `bf16` halves the "
-        "traffic and changes the rounding, which still does not depend on failures.",
+        "Precision in which gradients are sent and added in ring mode and with reknit.State. "
+        "`bf16` halves the traffic and changes the rounding, which still does not depend on "
+        "failures.",
         modes=BOTH,
         metavar="fp32|bf16",
     )
@@ -277,23 +302,26 @@ class JobSettings:
     )
     gossip: Literal["train", "off"] = _setting(
         "train",
-        "The gossip protocol that detects node failures over UDP. `train` detects an unresponsive node after 1.5 s, "
-        "and `off` disables gossip. In restart mode, gossip only raises alerts.",
+        "The gossip protocol that detects node failures over UDP. `train` detects an "
+        "unresponsive node after 1.5 s, and `off` disables gossip. In restart mode, gossip only "
+        "raises alerts.",
         modes=BOTH,
         metavar="train|off",
     )
     predict_failures: Literal["suggest", "act"] = _setting(
         "suggest",
-        "Response to a predicted failure of a worker or node. `suggest` raises an alert that recommends a fix, such "
-        "as replacing the worker, and `act` applies that fix. In restart mode, `act` needs reknit.State.",
+        "Response to a predicted failure of a worker or node. `suggest` raises an alert that "
+        "recommends a fix, such as replacing the worker, and `act` applies that fix. In restart "
+        "mode, `act` needs reknit.State.",
         modes=BOTH,
         metavar="suggest|act",
     )
     autoscale: ScalingGoal = _setting(
         "",
-        "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or `cost`. By default, "
-        "reknit only suggests a number. Add the prefix `act,` to scale automatically. In restart mode, this needs "
-        "reknit.State, and adds or removes whole nodes.",
+        "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or "
+        "`cost`. By default, reknit only suggests a number. Add the prefix `act,` to scale "
+        "automatically. In restart mode, this needs reknit.State, and adds or removes whole "
+        "nodes.",
         modes=BOTH,
         metavar="GOAL",
     )
@@ -302,8 +330,8 @@ class JobSettings:
     )
     grow_after: NonNegativeFloat = _setting(
         4.0,
-        "Grow again only after training for this multiple of the time that recent resizes have cost. "
-        "With 0, new nodes wait only for --last-call.",
+        "Grow again only after training for this multiple of the time that recent resizes have "
+        "cost. With 0, new nodes wait only for --last-call.",
         modes=RESTART,
         metavar="FACTOR",
     )
@@ -313,10 +341,13 @@ class JobSettings:
 class NodeSettings:
     """Settings that apply only to this node."""
 
-    node: NodeName = _setting("", "Name of this node. Default: the hostname.", modes=BOTH, metavar="NAME")
+    node: NodeName = _setting(
+        "", "Name of this node. Default: the hostname.", modes=BOTH, metavar="NAME"
+    )
     host: str = _setting(
         "",
-        "Address at which other nodes can reach this node. Default: the local address on the route to the broker.",
+        "Address at which other nodes can reach this node. Default: the local address on the "
+        "route to the broker.",
         modes=BOTH,
         also=("PET_LOCAL_ADDR",),
         flags="--host --local-addr",
@@ -324,15 +355,16 @@ class NodeSettings:
     )
     threads: NonNegativeInt = _setting(
         0,
-        "Intra-op threads per worker. 0 uses OMP_NUM_THREADS. If that is unset, ring mode uses 1, and restart mode "
-        "behaves like torchrun. Results are bitwise reproducible only with the same thread count.",
+        "Intra-op threads per worker. 0 uses OMP_NUM_THREADS. If that is unset, ring mode uses "
+        "1, and restart mode behaves like torchrun. Results are bitwise reproducible only with "
+        "the same thread count.",
         modes=BOTH,
     )
     labels: Labels = _setting(
         "",
-        "Add a label to this node; can be repeated. Workers with the same `region`, `zone` or `rack` label "
-        "become neighbors in the all-reduce ring. `speed=0.5` declares that the node is half as fast as a node "
-        "without that label (ring mode only).",
+        "Add a label to this node; can be repeated. Workers with the same `region`, `zone` or "
+        "`rack` label become neighbors in the all-reduce ring. `speed=0.5` declares that the "
+        "node is half as fast as a node without that label (ring mode only).",
         modes=BOTH,
         value_modes={"speed": RING},
         flags="--label",
@@ -340,27 +372,29 @@ class NodeSettings:
     )
     discover: HostSource = _setting(
         "",
-        "Source of the list of participating hosts: script:PATH runs a script that prints the list, and "
-        "file:PATH reads a file.",
+        "Source of the list of participating hosts: script:PATH runs a script that prints the "
+        "list, and file:PATH reads a file.",
         modes=BOTH,
         metavar="script:…|file:…",
     )
     log_size: NonNegativeInt = _setting(
         100,
-        "Size in MiB at which a worker's log file is rotated. The previous file is kept with the suffix `.1`. 0 "
-        "disables rotation.",
+        "Size in MiB at which a worker's log file is rotated. The previous file is kept with the "
+        "suffix `.1`. 0 disables rotation.",
         modes=BOTH,
         metavar="MIB",
     )
     preload: bool = _setting(
         True,
-        "Speed up restarts with a standby process for each worker, which has already imported the script's third-party "
-        "packages. With --no-preload, the packages are imported again on every restart.",
+        "Speed up restarts with a standby process for each worker, which has already imported "
+        "the script's third-party packages. With --no-preload, the packages are imported again "
+        "on every restart.",
         modes=BOTH,
     )
     preload_packages: str = _setting(
         "",
-        "Comma-separated packages or modules that standby processes import, instead of all that the script imports.",
+        "Comma-separated packages or modules that standby processes import, instead of all that "
+        "the script imports.",
         modes=BOTH,
         metavar="NAMES",
     )
@@ -371,20 +405,22 @@ class NodeSettings:
     )
     encrypt_links: bool = _setting(
         True,
-        "In a secured cluster, encrypt the traffic between workers. Disable this only on a trusted network.",
+        "In a secured cluster, encrypt the traffic between workers. Disable this only on a "
+        "trusted network.",
         modes=BOTH,
     )
     trust_network: bool = _setting(
         False,
-        "In a secured cluster, allow features that use PyTorch's unauthenticated connections: restart mode "
-        "across hosts, and --transport nccl. reknit's own connections stay authenticated and encrypted.",
+        "In a secured cluster, allow features that use PyTorch's unauthenticated connections: "
+        "restart mode across hosts, and --transport nccl. reknit's own connections stay "
+        "authenticated and encrypted.",
         modes=BOTH,
     )
     reduction_servers: NonNegativeInt = _setting(
         0,
-        "Number of reduction servers to start on this node, for example to try them out. Servers are faster than "
-        "the ring only on separate machines, where `reknit service reduction` starts them. In restart mode, this "
-        "implies --reduction servers.",
+        "Number of reduction servers to start on this node, for example to try them out. Servers "
+        "are faster than the ring only on separate machines, where `reknit service reduction` "
+        "starts them. In restart mode, this implies --reduction servers.",
         modes=BOTH,
     )
     overlap: bool = _setting(
@@ -395,26 +431,35 @@ class NodeSettings:
     )
     data_dir: str = _setting(
         "",
-        "Local directory in which `reknit.open` caches files. Default: a subdirectory of the state directory.",
+        "Local directory in which `reknit.open` caches files. Default: a subdirectory of the "
+        "state directory.",
         modes=BOTH,
         metavar="DIR",
     )
     data_size: NonNegativeInt = _setting(
-        0, "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.", modes=BOTH, metavar="GIB"
+        0,
+        "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.",
+        modes=BOTH,
+        metavar="GIB",
     )
     data_copies: PositiveInt = _setting(
-        2, "Number of nodes that cache each data file, so that the file stays cached when a node fails.", modes=RING
+        2,
+        "Number of nodes that cache each data file, so that the file stays cached when a node "
+        "fails.",
+        modes=RING,
     )
     upload_limit: NonNegativeFloat = _setting(
         0.0,
-        "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 means no limit.",
+        "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 "
+        "means no limit.",
         modes=BOTH,
         metavar="MIB",
     )
     snapshot_memory: NonNegativeInt = _setting(
         0,
-        "Host memory in MiB that this node may use for snapshots, which need three times its share of the training "
-        "state and of the replicas. If they need more, only checkpoints are saved. 0 uses 80% of the free memory.",
+        "Host memory in MiB that this node may use for snapshots, which need three times its "
+        "share of the training state and of the replicas. If they need more, only checkpoints "
+        "are saved. 0 uses 80% of the free memory.",
         modes=BOTH,
         metavar="MIB",
     )
@@ -427,34 +472,41 @@ class NodeSettings:
     )
     failure_grace: NonNegativeFloat = _setting(
         5.0,
-        "Seconds that the other ranks have to exit after a failure before they are killed, at most "
-        "--grace. A rank that is blocked in a collective is killed without this wait.",
+        "Seconds that the other ranks have to exit after a failure before they are killed, at "
+        "most --grace. A rank that is blocked in a collective is killed without this wait.",
         modes=RESTART,
     )
     accelerate_config: str = _setting(
         "",
-        "Configuration file of `accelerate launch` to apply, including mixed precision, FSDP and DeepSpeed. `default` "
-        "selects Accelerate's default file, and `none` hides the notice that this file is ignored.",
+        "Configuration file of `accelerate launch` to apply, including mixed precision, FSDP and "
+        "DeepSpeed. `default` selects Accelerate's default file, and `none` hides the notice "
+        "that this file is ignored.",
         modes=RESTART,
         metavar="FILE|default|none",
     )
     health_check: str = _setting(
         "",
-        "Shell command that checks this node when it starts, and after it may have caused a failure or a NaN. If "
-        "the command fails, the node is quarantined until the command succeeds, and a spare node takes over.",
+        "Shell command that checks this node when it starts, and after it may have caused a "
+        "failure or a NaN. If the command fails, the node is quarantined until the command "
+        "succeeds, and a spare node takes over.",
         modes=RESTART,
         metavar="COMMAND",
     )
     health_check_timeout: PositiveFloat = _setting(
-        120.0, "Seconds after which the command of --health-check is killed and counts as failed.", modes=RESTART
+        120.0,
+        "Seconds after which the command of --health-check is killed and counts as failed.",
+        modes=RESTART,
     )
     health_port: Port = _setting(
-        0, "Port for this node's /livez and /readyz health probes. 0 disables the probes.", modes=BOTH, metavar="PORT"
+        0,
+        "Port for this node's /livez and /readyz health probes. 0 disables the probes.",
+        modes=BOTH,
+        metavar="PORT",
     )
     preempt_url: str = _setting(
         "",
-        "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a notice, this node "
-        "leaves the job gracefully.",
+        "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a "
+        "notice, this node leaves the job gracefully.",
         modes=BOTH,
         metavar="URL",
     )
@@ -472,8 +524,8 @@ class CheckpointSettings:
 
     checkpoint_dir: Directory = _setting(
         "",
-        "Directory for checkpoints, shared by all nodes, or an object store URL such as s3://bucket/runs. "
-        "Default: a subdirectory of the job's state directory.",
+        "Directory for checkpoints, shared by all nodes, or an object store URL such as "
+        "s3://bucket/runs. Default: a subdirectory of the job's state directory.",
         modes=BOTH,
         metavar="DIR",
     )
@@ -482,54 +534,57 @@ class CheckpointSettings:
     )
     checkpoint_every_seconds: NonNegativeFloat = _setting(
         0.0,
-        "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no schedule is set, "
-        "reknit saves every 300 seconds.",
+        "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no "
+        "schedule is set, reknit saves every 300 seconds.",
         modes=BOTH,
     )
     keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
     keep_every: Duration = _setting(
         0.0,
-        "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for rollbacks. The unit "
-        "is required. 0 keeps no such checkpoints.",
+        "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for "
+        "rollbacks. The unit is required. 0 keeps no such checkpoints.",
         modes=BOTH,
         metavar="DURATION",
     )
     keep_best: MetricGoal = _setting(
         "",
-        "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in restart mode or by "
-        "ring.evaluate in ring mode. Saves a checkpoint at each evaluation. A loss is minimized; prefix other metrics "
-        "with min: or max:, as in max:accuracy.",
+        "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in "
+        "restart mode or by ring.evaluate in ring mode. Saves a checkpoint at each evaluation. A "
+        "loss is minimized; prefix other metrics with min: or max:, as in max:accuracy.",
         modes=BOTH,
         metavar="METRIC",
     )
     resume: RunToResume = _setting(
         "auto",
-        "Checkpoint to resume from. `auto`: if --job is set or Slurm requeues the job, the same command resumes its "
-        "unfinished run. `latest`: resume from the job's latest checkpoint, even if the command has changed or "
-        "the run has completed. `never`: start at step 0. A run ID from `reknit checkpoints ls`: resume from the "
-        "latest checkpoint of that run.",
+        "Checkpoint to resume from. `auto`: if --job is set or Slurm requeues the job, the same "
+        "command resumes its unfinished run. `latest`: resume from the job's latest checkpoint, "
+        "even if the command has changed or the run has completed. `never`: start at step 0. A "
+        "run ID from `reknit checkpoints ls`: resume from the latest checkpoint of that run.",
         modes=BOTH,
         metavar="auto|latest|never|RUN",
     )
     rollback_to: OptionalStep = _setting(
         None,
-        "Resume the job's stopped, failed or completed run from the checkpoint of this step, and abandon all later "
-        "ones. A second rollback to the same step also needs --resume RUN, so a requeue does not roll back again.",
+        "Resume the job's stopped, failed or completed run from the checkpoint of this step, and "
+        "abandon all later ones. A second rollback to the same step also needs --resume RUN, so "
+        "a requeue does not roll back again.",
         modes=RESTART,
         metavar="STEP",
     )
     skip_steps: Steps = _setting(
         "",
-        "Steps that state.loop() skips, such as 121 or 121,200-250. Steps count from 1, and ranges are inclusive. "
-        "The steps are recorded with the run, so later resumes skip them too. `none` clears the recorded steps.",
+        "Steps that state.loop() skips, such as 121 or 121,200-250. Steps count from 1, and "
+        "ranges are inclusive. The steps are recorded with the run, so later resumes skip them "
+        "too. `none` clears the recorded steps.",
         modes=RESTART,
         metavar="STEPS",
     )
     init_from: str = _setting(
         "",
-        "Initialize a new run with the weights at PATH, which must be the same on all nodes: a .safetensors or "
-        ".pt file, a Hugging Face or DCP directory, a reknit checkpoint, or another job's checkpoint directory. "
-        "A reknit checkpoint also provides the optimizer state.",
+        "Initialize a new run with the weights at PATH, which must be the same on all nodes: a "
+        ".safetensors or .pt file, a Hugging Face or DCP directory, a reknit checkpoint, or "
+        "another job's checkpoint directory. A reknit checkpoint also provides the optimizer "
+        "state.",
         modes=BOTH,
         metavar="PATH",
     )
@@ -540,43 +595,50 @@ class ControlSettings:
     """Settings for finding or starting the control plane, which consists of the NATS broker and the services."""
 
     home: str = _setting(
-        "", "State directory for the jobs on this machine. Default: ~/.local/state/reknit.", modes=BOTH, flags=None
+        "",
+        "State directory for the jobs on this machine. Default: ~/.local/state/reknit.",
+        modes=BOTH,
+        flags=None,
     )
     nats: str = _setting(
         "",
-        "NATS broker to use: nats://user:password@host:port, host:port, a job's endpoint.json, or a credentials "
-        "file. Separate the brokers of a cluster with commas. Default: the broker of `reknit up` if it is "
-        "running, otherwise the job's own broker.",
+        "NATS broker to use: nats://user:password@host:port, host:port, a job's endpoint.json, "
+        "or a credentials file. Separate the brokers of a cluster with commas. Default: the "
+        "broker of `reknit up` if it is running, otherwise the job's own broker.",
         modes=BOTH,
         metavar="URL",
     )
     nats_replicas: NonNegativeInt = _setting(
         0,
-        "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has at least 3 brokers.",
+        "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has "
+        "at least 3 brokers.",
         modes=BOTH,
     )
     port: Port = _setting(
-        0, "Port of the broker, if this command starts one. 0 selects a free port.", modes=BOTH, metavar="PORT"
+        0,
+        "Port of the broker, if this command starts one. 0 selects a free port.",
+        modes=BOTH,
+        metavar="PORT",
     )
     secret_file: str = _setting(
         "",
-        "File that holds the job's secret, which must be the same on all nodes. Default: derived from REKNIT_SECRET, "
-        "or generated in the job's directory.",
+        "File that holds the job's secret, which must be the same on all nodes. Default: derived "
+        "from REKNIT_SECRET, or generated in the job's directory.",
         modes=BOTH,
         metavar="FILE",
     )
     secret: str = _setting(
         "",
-        "Secret that authenticates the nodes, from which each job's own secret is derived. It must be the same "
-        "on all nodes. --secret-file takes precedence.",
+        "Secret that authenticates the nodes, from which each job's own secret is derived. It "
+        "must be the same on all nodes. --secret-file takes precedence.",
         modes=BOTH,
         flags=None,
         secret=True,
     )
     nats_system_password: str = _exported(
         "",
-        "Password of the NATS user `system` on the broker given by --nats. reknit uses this account to be "
-        "notified when a client disconnects.",
+        "Password of the NATS user `system` on the broker given by --nats. reknit uses this "
+        "account to be notified when a client disconnects.",
         modes=BOTH,
         secret=True,
     )
@@ -586,47 +648,60 @@ class ControlSettings:
 class MonitorSettings:
     """Settings of the monitor service. They apply to the command that starts the service."""
 
-    alert_webhook: HttpUrl = _exported("", "URL to which alerts are posted.", modes=BOTH, secret=True)
-    alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = _exported(
-        "auto",
-        "Payload format of the alert webhook: json, slack, alertmanager or alertmanager-webhook. `auto` infers "
-        "the format from the URL.",
-        modes=BOTH,
+    alert_webhook: HttpUrl = _exported(
+        "", "URL to which alerts are posted.", modes=BOTH, secret=True
+    )
+    alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = (
+        _exported(
+            "auto",
+            "Payload format of the alert webhook: json, slack, alertmanager or "
+            "alertmanager-webhook. `auto` infers the format from the URL.",
+            modes=BOTH,
+        )
     )
     alert_command: str = _exported(
         "",
-        "Shell command to run for alerts. It receives the headline as $1, the text as $2, and JSON on stdin.",
+        "Shell command to run for alerts. It receives the headline as $1, the text as $2, and "
+        "JSON on stdin.",
         modes=BOTH,
         secret=True,
     )
     alert_severity: Literal["info", "warning", "critical"] = _exported(
         "info",
-        "Minimum severity of the alerts that are sent to the alert webhook or command: info, warning or critical.",
+        "Minimum severity of the alerts that are sent to the alert webhook or command: info, "
+        "warning or critical.",
         modes=BOTH,
     )
     provider: str = _exported(
         "",
-        "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, kubernetes:job/NAME, "
-        "kubernetes:statefulset/NAME or command:PATH.",
+        "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, "
+        "kubernetes:job/NAME, kubernetes:statefulset/NAME or command:PATH.",
         modes=BOTH,
     )
     provider_jobs: Names = _exported(
-        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.", modes=BOTH
+        "",
+        "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.",
+        modes=BOTH,
     )
     monitor_host: str = _exported(
-        "", "Address on which the dashboard and the metrics are served. Default: the loopback address.", modes=BOTH
+        "",
+        "Address on which the dashboard and the metrics are served. Default: the loopback address.",
+        modes=BOTH,
     )
     monitor_allowed_hosts: str = _exported(
         "",
-        "Comma-separated host names, without ports, under which browsers open the dashboard, such as that of a proxy. "
-        "IP addresses, localhost and this machine's hostname are always allowed.",
+        "Comma-separated host names, without ports, under which browsers open the dashboard, "
+        "such as that of a proxy. IP addresses, localhost and this machine's hostname are always "
+        "allowed.",
         modes=BOTH,
     )
-    monitor_port: Port = _exported(0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH)
+    monitor_port: Port = _exported(
+        0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH
+    )
     monitor_token_file: str = _exported(
         "",
-        "File in which `reknit service monitor` stores the dashboard's access token. Default: monitor.token in the "
-        "state directory.",
+        "File in which `reknit service monitor` stores the dashboard's access token. Default: "
+        "monitor.token in the state directory.",
         modes=BOTH,
     )
 
@@ -635,7 +710,9 @@ class MonitorSettings:
 class LogSettings:
     """Settings for the logs of reknit's own processes."""
 
-    log_level: LogLevel = _exported("info", "Lowest level that reknit logs: debug, info, warning or error.", modes=BOTH)
+    log_level: LogLevel = _exported(
+        "info", "Lowest level that reknit logs: debug, info, warning or error.", modes=BOTH
+    )
     log_format: LogFormat = _exported(
         "text", "Format of reknit's logs: text, or json for one object per line.", modes=BOTH
     )
@@ -654,10 +731,17 @@ def _unused(flag: str, *variables: str) -> Any:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TorchrunSettings:
-    """The flags of torchrun that have no counterpart in the other groups. See docs/reference/torchrun-flags.md."""
+    """The flags of torchrun that have no counterpart in the other groups.
+
+    See docs/reference/torchrun-flags.md.
+    """
 
     module: bool = _setting(
-        False, "Run SCRIPT as a module, like python -m.", modes=BOTH, also=("PET_MODULE",), flags="--module -m"
+        False,
+        "Run SCRIPT as a module, like python -m.",
+        modes=BOTH,
+        also=("PET_MODULE",),
+        flags="--module -m",
     )
     no_python: bool = _setting(
         False,
@@ -676,16 +760,16 @@ class TorchrunSettings:
     )
     standalone: bool = _setting(
         False,
-        "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, --rdzv-endpoint and "
-        "--rdzv-id.",
+        "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, "
+        "--rdzv-endpoint and --rdzv-id.",
         modes=BOTH,
         also=("PET_STANDALONE",),
         flags="--standalone",
     )
     rdzv_endpoint: str = _setting(
         "",
-        "Rendezvous address of the job. The node at HOST starts the broker on PORT (default 29400). Set the same "
-        "REKNIT_SECRET on all nodes.",
+        "Rendezvous address of the job. The node at HOST starts the broker on PORT (default "
+        "29400). Set the same REKNIT_SECRET on all nodes.",
         modes=BOTH,
         also=("PET_RDZV_ENDPOINT",),
         metavar="HOST:PORT",
@@ -699,33 +783,39 @@ class TorchrunSettings:
     )
     rdzv_backend: str = _setting(
         "static",
-        "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of the nodes. With "
-        "any other value, reknit assigns the node ranks.",
+        "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of "
+        "the nodes. With any other value, reknit assigns the node ranks.",
         modes=BOTH,
         also=("PET_RDZV_BACKEND",),
         hidden=True,
     )
     rdzv_conf: KeyValues = _setting(
         "",
-        "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host. join_timeout "
-        "limits the wait for the broker and for missing nodes; its default is 600 seconds, and 0 means no limit.",
+        "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host. "
+        "join_timeout limits the wait for the broker and for missing nodes; its default is 600 "
+        "seconds, and 0 means no limit.",
         modes=BOTH,
         also=("PET_RDZV_CONF",),
         hidden=True,
     )
     node_rank: OptionalIndex = _setting(
         -1,
-        "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit assigns the node ranks.",
+        "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit "
+        "assigns the node ranks.",
         modes=BOTH,
         also=("PET_NODE_RANK",),
     )
     master_addr: str = _setting(
-        "127.0.0.1", "Address of node 0 in a static rendezvous.", modes=BOTH, also=("PET_MASTER_ADDR",), metavar="HOST"
+        "127.0.0.1",
+        "Address of node 0 in a static rendezvous.",
+        modes=BOTH,
+        also=("PET_MASTER_ADDR",),
+        metavar="HOST",
     )
     master_port: Port = _setting(
         29500,
-        "Port of the broker on node 0 in a static rendezvous. In a single-node job in restart mode, this sets "
-        "MASTER_PORT, which is otherwise a free port.",
+        "Port of the broker on node 0 in a static rendezvous. In a single-node job in restart "
+        "mode, this sets MASTER_PORT, which is otherwise a free port.",
         modes=BOTH,
         also=("PET_MASTER_PORT",),
         metavar="PORT",
@@ -746,8 +836,8 @@ class TorchrunSettings:
     )
     redirects: Streams = _setting(
         "",
-        "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 for both. To set "
-        "a value per local rank, use a list such as 0:1,1:3.",
+        "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 "
+        "for both. To set a value per local rank, use a list such as 0:1,1:3.",
         modes=RESTART,
         also=("PET_REDIRECTS",),
         flags="--redirects -r",
@@ -755,7 +845,8 @@ class TorchrunSettings:
     )
     tee: Streams = _setting(
         "",
-        "Write output to log files and, with a prefix, to the console. Takes the same values as --redirects.",
+        "Write output to log files and, with a prefix, to the console. Takes the same values as "
+        "--redirects.",
         modes=RESTART,
         also=("PET_TEE",),
         flags="--tee -t",
@@ -770,22 +861,24 @@ class TorchrunSettings:
     )
     duplicate_stdout_filters: str = _setting(
         "",
-        "Copy the stdout lines of --tee that contain one of these comma-separated strings to a separate file.",
+        "Copy the stdout lines of --tee that contain one of these comma-separated strings to a "
+        "separate file.",
         modes=RESTART,
         also=("PET_DUPLICATE_STDOUT_FILTERS",),
         hidden=True,
     )
     duplicate_stderr_filters: str = _setting(
         "",
-        "Copy the stderr lines of --tee that contain one of these comma-separated strings to a separate file.",
+        "Copy the stderr lines of --tee that contain one of these comma-separated strings to a "
+        "separate file.",
         modes=RESTART,
         also=("PET_DUPLICATE_STDERR_FILTERS",),
         hidden=True,
     )
     signals_to_handle: SignalNames = _setting(
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
-        "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are always included. "
-        "SIGHUP applies only to restart mode.",
+        "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are "
+        "always included. SIGHUP applies only to restart mode.",
         modes=BOTH,
         value_modes={"SIGHUP": RESTART},
         also=("PET_SIGNALS_TO_HANDLE",),
@@ -801,7 +894,8 @@ class TorchrunSettings:
     )
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = _setting(
         "off",
-        "Bind each rank to CPUs near its GPU, as in torchrun. The modes are node, socket, exclusive and core-complex.",
+        "Bind each rank to CPUs near its GPU, as in torchrun. The modes are node, socket, "
+        "exclusive and core-complex.",
         modes=RESTART,
         metavar="MODE",
     )
@@ -822,7 +916,8 @@ class Settings:
     monitor: MonitorSettings
     log: LogSettings
     torchrun: TorchrunSettings
-    # Maps each setting's name to its source: `flag --slots`, `environment REKNIT_SLOTS`, `file …` or `default`.
+    # Maps each setting's name to its source: `flag --slots`, `environment REKNIT_SLOTS`, `file …`
+    # or `default`.
     sources: Mapping[str, str]
 
     @property
@@ -842,7 +937,9 @@ class Settings:
         """Return a copy in which the setting `name` has another value and source."""
         attribute = group_of(name)
         group = dataclasses.replace(getattr(self, attribute), **{name: value})
-        return dataclasses.replace(self, sources={**self.sources, name: source}, **{attribute: group})
+        return dataclasses.replace(
+            self, sources={**self.sources, name: source}, **{attribute: group}
+        )
 
     def items(self) -> Iterator[tuple[str, Any, str, str]]:
         """Yield the name, value, source and help text of every setting. Secrets are not masked."""
@@ -860,27 +957,40 @@ class Settings:
         }
 
 
-GROUPS: dict[str, Any] = {name: group for name, group in get_type_hints(Settings).items() if name != "sources"}
+GROUPS: dict[str, Any] = {
+    name: group for name, group in get_type_hints(Settings).items() if name != "sources"
+}
 """Maps each attribute of `Settings`, such as `job` or `node`, to its dataclass."""
-_FIELDS: dict[str, dataclasses.Field[Any]] = {f.name: f for group in GROUPS.values() for f in dataclasses.fields(group)}
+_FIELDS: dict[str, dataclasses.Field[Any]] = {
+    f.name: f for group in GROUPS.values() for f in dataclasses.fields(group)
+}
 NAMES = tuple(_FIELDS)
 
 
 def masked(name: str, value: Any) -> Any:
     """Return a setting's value with passwords and other secrets masked, so that it is safe to print."""
     if name == "nats" and isinstance(value, str):
-        return ",".join(re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in value.split(","))
+        return ",".join(
+            re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in value.split(",")
+        )
     return MASK if value and _FIELDS[name].metadata["secret"] else value
 
 
 def about(name: str) -> dataclasses.Field[Any]:
-    """Return the dataclass field that declares a setting. Its metadata includes the help text and the flags."""
+    """Return the dataclass field that declares a setting.
+
+    Its metadata includes the help text and the flags.
+    """
     return _FIELDS[name]
 
 
 def group_of(name: str) -> str:
     """Return the attribute of `Settings` that holds a setting, such as `job`."""
-    return next(attribute for attribute, group in GROUPS.items() if _FIELDS[name] in dataclasses.fields(group))
+    return next(
+        attribute
+        for attribute, group in GROUPS.items()
+        if _FIELDS[name] in dataclasses.fields(group)
+    )
 
 
 def modes_of(name: str) -> Modes:
@@ -894,7 +1004,10 @@ def get_help_text(name: str) -> str:
 
 
 def env_names(name: str) -> tuple[str, ...]:
-    """Return the environment variables of a setting, in order of precedence. Empty variables count as unset."""
+    """Return the environment variables of a setting, in order of precedence.
+
+    Empty variables count as unset.
+    """
     return (f"REKNIT_{name.upper()}", *_FIELDS[name].metadata["also"])
 
 

@@ -1,7 +1,8 @@
 """Creates a temporary directory whose path is short enough for the Unix sockets of a run.
 
-A Unix socket path is limited to 107 bytes, and schedulers often give each job a long TMPDIR. In that case only reknit's
-and multiprocessing's sockets move elsewhere. The script's own temporary files still go to TMPDIR.
+A Unix socket path is limited to 107 bytes, and schedulers often give each job a long TMPDIR. In
+that case only reknit's and multiprocessing's sockets move elsewhere. The script's own temporary
+files still go to TMPDIR.
 """
 
 from __future__ import annotations
@@ -15,14 +16,18 @@ from reknit._utils.errors import UsageError
 _MAX_SOCKET_PATH = 107  # Maximum length of a socket path in bytes, excluding the terminating NUL.
 _PREFIX = "reknit-"
 _SUFFIX_LENGTH = len(f"/{_PREFIX}12345678/listener-12345678")
-"""The number of bytes that reknit and multiprocessing append to a directory's path to name a socket."""
+"""The number of bytes that reknit and multiprocessing append to a directory's path to name a
+socket.
+"""
 _FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a private directory
 
 
 def make() -> str:
     """Create a private temporary directory for Unix sockets, in TMPDIR if its path is short enough, and return it."""
     tried: list[str] = []
-    for parent in dict.fromkeys((*_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR", ""))):
+    for parent in dict.fromkeys(
+        (*_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR", ""))
+    ):
         if not parent:
             continue
         if len(os.fsencode(parent)) + _SUFFIX_LENGTH > _MAX_SOCKET_PATH:

@@ -16,7 +16,13 @@ from reknit._utils.errors import UsageError
 from reknit.config.address import join
 from reknit.config.child_process_env import RankOptions
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
-from reknit.config.value_types import InvalidValueError, NonNegativeFloat, PositiveFloat, convert, split_list
+from reknit.config.value_types import (
+    InvalidValueError,
+    NonNegativeFloat,
+    PositiveFloat,
+    convert,
+    split_list,
+)
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.events.subjects import MAX_NAME
 
@@ -46,7 +52,8 @@ class Rendezvous:
 
     host: str
     port: int
-    is_host: bool | None = None  # Whether this node starts the broker. With None, the address decides.
+    # Whether this node starts the broker. With None, the address decides.
+    is_host: bool | None = None
     timeout: float = JOIN_TIMEOUT  # Seconds to wait for the broker; may be infinite.
 
     def __str__(self) -> str:
@@ -59,7 +66,8 @@ class TorchrunConfig:
 
     job: str  # The job name from --job or --rdzv-id; empty if neither applies.
     module: bool
-    rendezvous: Rendezvous | None  # None if the job has one node, or finds its broker through reknit's own flags.
+    # None if the job has one node, or finds its broker through reknit's own flags.
+    rendezvous: Rendezvous | None
     ranks: RankOptions
     last_call: float
     join_timeout: float  # 0 means no limit.
@@ -67,7 +75,10 @@ class TorchrunConfig:
 
 
 def full_name(typed: str) -> str:
-    """Expand an abbreviated flag such as ``nnode`` to its full name. Like torchrun, also accept underscores."""
+    """Expand an abbreviated flag such as ``nnode`` to its full name.
+
+    Like torchrun, also accept underscores.
+    """
     name = typed.replace("_", "-")
     matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
     is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
@@ -75,7 +86,9 @@ def full_name(typed: str) -> str:
 
 
 def name_from(text: str, suffix: str = "") -> str:
-    """Convert arbitrary text to a valid job name. If the text must be altered, a hash is appended to keep it unique.
+    """Convert arbitrary text to a valid job name.
+
+    If the text must be altered, a hash is appended to keep it unique.
 
     If `suffix` is given, it is always appended, in place of the hash.
     """
@@ -89,12 +102,16 @@ def name_from(text: str, suffix: str = "") -> str:
 def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     """Derive the job name, rendezvous address and rank options from the torchrun flags in `settings`.
 
-    ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a random ID.
+    ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a
+    random ID.
     """
     flags = settings.torchrun
-    no_python, module = flags.no_python and not flags.run_path, flags.module and not flags.run_path
+    no_python = flags.no_python and not flags.run_path
+    module = flags.module and not flags.run_path
     if no_python and module:
-        raise UsageError("--no-python cannot be combined with --module", hint="remove one of the two flags")
+        raise UsageError(
+            "--no-python cannot be combined with --module", hint="remove one of the two flags"
+        )
     conf, unknown_keys = _parse_conf(flags.rdzv_conf)
     static = flags.rdzv_backend == "static" and not flags.standalone
     address = _address(settings)
@@ -115,7 +132,9 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         run_id=rdzv_id or (unique_id if generates_id else "none"),
         role=flags.role,
         node_rank=node_rank,
-        master_port=address[1] if address is not None and single_node and static and not generates_id else 0,
+        master_port=address[1]
+        if address is not None and single_node and static and not generates_id
+        else 0,
         no_python=no_python,
         virtual_local_rank=flags.virtual_local_rank,
         numa_binding=flags.numa_binding,
@@ -134,7 +153,9 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         module=module,
         rendezvous=rendezvous,
         ranks=ranks,
-        last_call=last_call if settings.given("last_call") else conf.get("last_call_timeout", last_call),
+        last_call=last_call
+        if settings.given("last_call")
+        else conf.get("last_call_timeout", last_call),
         join_timeout=join_timeout,
         notes=_notes(settings, unknown_keys),
     )
@@ -147,7 +168,8 @@ def _address(settings: Settings) -> tuple[str, int] | None:
         return None
     if flags.rdzv_endpoint or flags.rdzv_backend != "static":
         return parse_endpoint(flags.rdzv_endpoint or "localhost")
-    # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet through the job's name.
+    # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet
+    # through the job's name.
     is_default_node = settings.job.nnodes.least > 1 and not settings.job.job
     if is_default_node or any(map(settings.given, ("node_rank", "master_addr", "master_port"))):
         return flags.master_addr.strip("[]"), flags.master_port
@@ -167,7 +189,8 @@ def parse_endpoint(endpoint: str) -> tuple[str, int]:
 
 def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
     """Parse ``--rdzv-conf`` into a dict of the supported options and a list of the unsupported keys."""
-    options, unknown = {}, []
+    options = {}
+    unknown = []
     for item in split_list(text):
         key, value = (part.strip() for part in item.split("=", 1))
         if key not in _CONF_TYPES:
@@ -187,15 +210,24 @@ def _parse_streams(text: str) -> dict[int, int]:
 
 def _parse_filters(text: str) -> tuple[str, ...]:
     """Split a comma-separated list of log filters. A double comma stands for a literal comma."""
-    return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")) if text else ()
+    return (
+        tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(","))
+        if text
+        else ()
+    )
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:
-    return tuple(dict.fromkeys(int(signal.Signals[name]) for name in (*split_list(text), "SIGTERM", "SIGINT")))
+    return tuple(
+        dict.fromkeys(
+            int(signal.Signals[name]) for name in (*split_list(text), "SIGTERM", "SIGINT")
+        )
+    )
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
-    flags, reasons = settings.torchrun, dict(_NO_EFFECT)
+    flags = settings.torchrun
+    reasons = dict(_NO_EFFECT)
     master = ("master_addr", "master_port")
     if flags.standalone:
         overridden = ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "node_rank", *master)
@@ -203,12 +235,23 @@ def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
     elif flags.rdzv_backend != "static":
         reasons |= dict.fromkeys(("node_rank", *master), "it applies only to --rdzv-backend static")
         if flags.rdzv_backend != "c10d":
-            reasons["rdzv_backend"] = "reknit starts its own broker at --rdzv-endpoint, so that port must be free"
+            reasons["rdzv_backend"] = (
+                "reknit starts its own broker at --rdzv-endpoint, so that port must be free"
+            )
     elif flags.rdzv_endpoint:
         reasons |= dict.fromkeys(master, "--rdzv-endpoint overrides it")
     if settings.control.nats and settings.job.nnodes.most > 1:
-        reasons |= dict.fromkeys(("rdzv_endpoint", *master), "the nodes meet at the broker of --nats")
-    notes = [f"{flag_of(name)} has no effect: {reason}" for name, reason in reasons.items() if settings.given(name)]
+        reasons |= dict.fromkeys(
+            ("rdzv_endpoint", *master), "the nodes meet at the broker of --nats"
+        )
+    notes = [
+        f"{flag_of(name)} has no effect: {reason}"
+        for name, reason in reasons.items()
+        if settings.given(name)
+    ]
     if unknown_conf_keys:
-        notes.append(f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads {', '.join(_CONF_TYPES)}")
+        notes.append(
+            f"--rdzv-conf {', '.join(unknown_conf_keys)} has no effect: reknit reads "
+            f"{', '.join(_CONF_TYPES)}"
+        )
     return tuple(notes)

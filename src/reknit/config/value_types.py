@@ -1,7 +1,8 @@
 """The types of settings and command-line values, and `convert`, which validates a value against one of them.
 
-A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The description in `Meta`
-completes the error message "NAME must be ...". A function after `Meta` prepares the value before msgspec validates it.
+A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The
+description in `Meta` completes the error message "NAME must be ...". A function after `Meta`
+prepares the value before msgspec validates it.
 """
 
 from __future__ import annotations
@@ -22,15 +23,21 @@ from reknit.events.subjects import MAX_NAME
 from . import labels, scaling_goal
 from .host_discovery import source_of
 
-MAX_NODE = 56  # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
+# The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
+MAX_NODE = 56
 _MAX_INT = 2**31 - 1
 _MAX_FLOAT = sys.float_info.max  # Excludes infinity.
-_BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+_BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(
+    ("0", "false", "no", "off"), False
+)
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 class InvalidValueError(ValueError):
-    """Raised when a setting's value is invalid for its type. ``expected`` describes the valid values."""
+    """Raised when a setting's value is invalid for its type.
+
+    ``expected`` describes the valid values.
+    """
 
     def __init__(self, expected: str) -> None:
         super().__init__(f"must be {expected}")
@@ -42,7 +49,8 @@ def convert(value: Any, kind: Any) -> Any:
 
     Raises:
         InvalidValueError: If the value does not match the type.
-        UsageError: If the type has its own parser, as node labels do, and that parser rejects the value.
+        UsageError: If the type has its own parser, as node labels do, and that parser rejects the
+            value.
     """
     base, meta, *steps = get_args(kind) if get_origin(kind) is Annotated else (kind, Meta())
     try:
@@ -51,10 +59,13 @@ def convert(value: Any, kind: Any) -> Any:
         if base is bool:
             value = _BOOLEANS.get(_lowercase(value), value)
         elif base in (int, float) and isinstance(value, str):
-            value = base(value)  # Like torchrun, accept `01` and `.5`, which msgspec's lax mode rejects.
+            # Like torchrun, accept `01` and `.5`, which msgspec's lax mode rejects.
+            value = base(value)
         return msgspec.convert(value, kind)
     except (ValueError, TypeError, msgspec.ValidationError):
-        plain = {str: "a string", bool: "true or false"}.get(base) or " or ".join(map(str, get_args(base)))
+        plain = {str: "a string", bool: "true or false"}.get(base) or " or ".join(
+            map(str, get_args(base))
+        )
         raise InvalidValueError(meta.description or plain) from None
 
 
@@ -99,7 +110,11 @@ def _node_range(text: str) -> range:
 
 def _worker_count(value: Any) -> Any:
     """Parse `--nproc-per-node` as a positive integer or a device type such as `gpu`, which torch validates later."""
-    return _lowercase(value) if isinstance(value, str) and value.strip().isalpha() else convert(value, PositiveInt)
+    return (
+        _lowercase(value)
+        if isinstance(value, str) and value.strip().isalpha()
+        else convert(value, PositiveInt)
+    )
 
 
 def _optional_step(value: Any) -> Any:
@@ -166,14 +181,19 @@ def _matching(pattern: str, description: str) -> Meta:
 
 
 def _name(longest: int) -> Meta:
-    description = f"a name of at most {longest} letters, digits, `_` and `-` that starts with a letter or digit"
+    description = (
+        f"a name of at most {longest} letters, digits, `_` and `-` that starts with a letter or "
+        "digit"
+    )
     return _matching(rf"|[A-Za-z0-9][A-Za-z0-9_-]{{0,{longest - 1}}}", description)
 
 
 NonNegativeInt = Annotated[int, _integer(0)]
 PositiveInt = Annotated[int, _integer(1)]
 OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not set.
-OptionalStep = Annotated[int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step]
+OptionalStep = Annotated[
+    int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step
+]
 Port = Annotated[int, _integer(0, 65535)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
@@ -186,15 +206,24 @@ Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_sc
 HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 HostSource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
-ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal]
-MetricGoal = Annotated[
-    str, _matching(r"|(min|max):.+", "a metric with a direction, such as min:perplexity or max:accuracy"), _metric_goal
+ScalingGoal = Annotated[
+    str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal
 ]
-Steps = Annotated[str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps]
+MetricGoal = Annotated[
+    str,
+    _matching(
+        r"|(min|max):.+", "a metric with a direction, such as min:perplexity or max:accuracy"
+    ),
+    _metric_goal,
+]
+Steps = Annotated[
+    str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps
+]
 RunToResume = Annotated[
     str,
     _matching(
-        r"auto|latest|never|\d{8}-\d{6}-[0-9a-f]+", "auto, latest, never or a run ID from `reknit checkpoints ls`"
+        r"auto|latest|never|\d{8}-\d{6}-[0-9a-f]+",
+        "auto, latest, never or a run ID from `reknit checkpoints ls`",
     ),
 ]
 LogLevel = Annotated[Literal["debug", "info", "warning", "error"], Meta(), _lowercase]
@@ -203,19 +232,37 @@ LogFormat = Annotated[Literal["text", "json"], Meta(), _lowercase]
 # The formats of torchrun's flags.
 NodeRange = Annotated[
     NodeSpan,
-    Meta(description="a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX and STEP >= 1"),
+    Meta(
+        description=(
+            "a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX and "
+            "STEP >= 1"
+        )
+    ),
     _node_span,
 ]
-WorkerCount = Annotated[int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count]
+WorkerCount = Annotated[
+    int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count
+]
 Streams = Annotated[
     str,
-    _matching(r"[0-3]?|\d+:[0-3](,\d+:[0-3])*", "0, 1, 2 or 3, or a list of LOCAL_RANK:VALUE such as 0:1,1:3"),
+    _matching(
+        r"[0-3]?|\d+:[0-3](,\d+:[0-3])*",
+        "0, 1, 2 or 3, or a list of LOCAL_RANK:VALUE such as 0:1,1:3",
+    ),
     _stripped,
 ]
-LocalRanks = Annotated[str, _matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"), _stripped]
+LocalRanks = Annotated[
+    str, _matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"), _stripped
+]
 KeyValues = Annotated[
-    str, _matching(r"(\s*[^=,\s][^=,]*=\s*[^,\s][^,]*(,|$))*", "a list of KEY=VALUE, separated by commas"), _stripped
+    str,
+    _matching(
+        r"(\s*[^=,\s][^=,]*=\s*[^,\s][^,]*(,|$))*", "a list of KEY=VALUE, separated by commas"
+    ),
+    _stripped,
 ]
 SignalNames = Annotated[
-    str, Meta(description="a list of signals that a process can handle, such as SIGTERM,SIGUSR1"), _signal_names
+    str,
+    Meta(description="a list of signals that a process can handle, such as SIGTERM,SIGUSR1"),
+    _signal_names,
 ]

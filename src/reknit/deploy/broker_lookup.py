@@ -1,7 +1,7 @@
 """Finds a job's broker: the one given with `--nats`, the one of `reknit up`, or the job's own.
 
-Commands that inspect a job use `with reading(home, job) as (endpoint, live): ...`. `reknit run` and `reknit up` lock a
-control directory themselves and call `start_broker`.
+Commands that inspect a job use `with reading(home, job) as (endpoint, live): ...`. `reknit
+run` and `reknit up` lock a control directory themselves and call `start_broker`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from reknit.security.key_file import read_key
 from .embedded_broker import Broker, Credentials
 
 DEFAULT_PORT = 4222
-READ = "read"  # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
+# Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
+READ = "read"
 READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
 
 
@@ -34,8 +35,10 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
     """Parse the value of `--nats` into the URL and credentials of a NATS broker.
 
     Args:
-        nats: An address, comma-separated addresses of one cluster, an endpoint.json, or a credentials file.
-        replicas: Number of brokers that store each event. 0 uses the value in the file, or else the default.
+        nats: An address, comma-separated addresses of one cluster, an endpoint.json, or a
+            credentials file.
+        replicas: Number of brokers that store each event. 0 uses the value in the file, or else the
+            default.
 
     Raises:
         UsageError: If the address or file is invalid.
@@ -46,11 +49,14 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
         if not file.exists():
             raise UsageError(
                 f"{file} does not exist",
-                hint="set --nats to a broker's address, or to the endpoint.json in a job's directory",
+                hint=(
+                    "set --nats to a broker's address, or to the endpoint.json in a job's directory"
+                ),
             )
         if endpoint is None:
             raise UsageError(
-                f"{file} is not an endpoint file", hint="set --nats to the endpoint.json in a job's directory"
+                f"{file} is not an endpoint file",
+                hint="set --nats to the endpoint.json in a job's directory",
             )
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
     brokers = [_parse_address(part.strip()) for part in nats.split(",")]
@@ -58,7 +64,10 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
     if len(logins) > 1:
         raise UsageError(
             f"{_without_credentials(nats)!r} names several brokers with different credentials",
-            hint="all brokers of a cluster accept the same user; include the credentials in only one address",
+            hint=(
+                "all brokers of a cluster accept the same user; include the credentials in only "
+                "one address"
+            ),
         )
     user, password = next(iter(logins), ("", ""))
     url = ",".join(broker.url for broker in brokers)
@@ -101,7 +110,10 @@ def _parse_address(nats: str) -> Endpoint:
     if not known or url.hostname is None or port < 0 or any(c.isspace() for c in nats):
         raise UsageError(
             f"invalid broker address {_without_credentials(nats)!r}",
-            hint="use nats://user:password@host:port or host:port, and separate the brokers of a cluster with commas",
+            hint=(
+                "use nats://user:password@host:port or host:port, and separate the brokers of a "
+                "cluster with commas"
+            ),
         )
     return Endpoint(
         url=f"{url.scheme}://{join(url.hostname, port)}",
@@ -128,7 +140,9 @@ def store_id(directory: ControlDirectory, what: str = "password") -> str:
 def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     """Return the local directory that stores the job's event log, or None if the job uses an external broker."""
     endpoint = job.endpoint()
-    what = "server_name" if endpoint is not None and (endpoint.key or endpoint.store) else "password"
+    what = (
+        "server_name" if endpoint is not None and (endpoint.key or endpoint.store) else "password"
+    )
     known = (endpoint.store or endpoint.password) if endpoint is not None else ""
     if known and known == store_id(home.up, what):
         return home.up
@@ -148,10 +162,13 @@ def start_broker(
     temporary: bool = False,
     ping_interval: int = 1,
 ) -> Broker:
-    """Start a NATS broker that stores its data in `directory`. The caller must hold the directory's lock.
+    """Start a NATS broker that stores its data in `directory`.
 
-    Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is also selected if
-    the previous port is in use. A `temporary` broker always selects a free port, and does not save it.
+    The caller must hold the directory's lock.
+
+    Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is
+    also selected if the previous port is in use. A `temporary` broker always selects a free port,
+    and does not save it.
     """
     wait_for_store(directory.store)
     secure = Home(directory.home).secure
@@ -199,7 +216,8 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
         endpoint = job.endpoint()
         if endpoint is None:
             raise ControlPlaneUnreachable(
-                f"cannot find the event log of job {job.name!r}", hint="set --nats to the address of the job's broker"
+                f"cannot find the event log of job {job.name!r}",
+                hint="set --nats to the address of the job's broker",
             )
         yield endpoint, True
         return
@@ -215,18 +233,22 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
                 yield stack.enter_context(_temporary_broker(directory)), False
                 return
             if time.monotonic() > deadline:
-                raise ControlPlaneUnreachable(f"the event log of job {job.name!r} is locked by {directory.holder()}")
+                raise ControlPlaneUnreachable(
+                    f"the event log of job {job.name!r} is locked by {directory.holder()}"
+                )
         live = directory.endpoint()
         if live is None:
             raise ControlPlaneUnreachable(
-                f"the broker of {directory.path} is starting or stopping", hint="try again in a moment"
+                f"the broker of {directory.path} is starting or stopping",
+                hint="try again in a moment",
             )
         yield live, True
 
 
 @contextlib.contextmanager
 def _temporary_broker(directory: ControlDirectory) -> Iterator[Endpoint]:
-    # Running nodes must not reconnect to this broker, which has no services and exits with the command.
+    # Running nodes must not reconnect to this broker, which has no services and exits with the
+    # command.
     broker = start_broker(directory, temporary=True)
     try:
         yield broker.endpoint

@@ -28,7 +28,8 @@ SERVER_LOG = "nats.log"
 RESERVE_BYTES = 8 << 20  # Enough for the events of three restarts of 512 ranks.
 _RESERVE_INTERVAL = 300.0  # Seconds between two attempts to replace a reserve that was used.
 _MIN_FREE_BYTES = 1 << 20  # The space with which a restart of nats-server is worthwhile.
-_MIN_LOCAL_BYTES = 256 << 20  # The free space that TMPDIR needs in addition to the existing event log.
+# The free space that TMPDIR needs in addition to the existing event log.
+_MIN_LOCAL_BYTES = 256 << 20
 _FINAL_COPY_TIMEOUT = 15.0
 
 
@@ -48,21 +49,26 @@ class BrokerStorage:
         self._is_recorded = False
         self._reserve = store / "reserve"
         self._reserve_due = time.monotonic()
-        # A copy of the state directory has the same record, but must not use the same working directory.
+        # A copy of the state directory has the same record, but must not use the same working
+        # directory.
         self._prefix = f"reknit-broker-{xxhash.xxh32_hexdigest(os.fsencode(store.resolve()))}-"
         self._copy: LogCopy | None = None
         self._writer = BackgroundWriter("event-log-copy")
         self._resources = contextlib.ExitStack()
 
     def open(self) -> None:
-        """Select and prepare the directory for nats-server. The caller must hold the lock of the store."""
+        """Select and prepare the directory for nats-server.
+
+        The caller must hold the lock of the store.
+        """
         if self._copy is not None and self._is_complete(self.directory):
             return
         self._release()
         working = self._leftover()
         self._is_recorded = working is not None
         if working is None:
-            self._record.unlink(missing_ok=True)  # The directory that it names is about to become outdated.
+            # The directory that it names is about to become outdated.
+            self._record.unlink(missing_ok=True)
             working = self._create()
         if working is None:
             return
@@ -87,7 +93,10 @@ class BrokerStorage:
         return _has_space(self.directory) or _has_space(self._store)
 
     def close(self) -> str | None:
-        """Copy the remaining events after nats-server has exited. Return a warning if that fails."""
+        """Copy the remaining events after nats-server has exited.
+
+        Return a warning if that fails.
+        """
         working = self.directory
         self._writer.submit(self._delete_reserve)
         self._writer.submit(self._copy_events)
@@ -97,13 +106,17 @@ class BrokerStorage:
             return None
         cause = self.copy_error if has_finished else "the file system is not responding"
         if not has_known_layout(working):
-            return f"the event log remains in {working}, because this nats-server uses an unknown file layout"
+            return (
+                f"the event log remains in {working}, because this nats-server uses an unknown "
+                "file layout"
+            )
         if cause is None:
             shutil.rmtree(working, ignore_errors=True)
             return None
         return (
-            f"failed to copy the latest events to {self._store}: {cause}; they remain in {working}, and "
-            "`reknit status` on this machine copies them once the state directory works"
+            f"failed to copy the latest events to {self._store}: {cause}; they remain in "
+            f"{working}, and `reknit status` on this machine copies them once the state directory "
+            "works"
         )
 
     def _release(self) -> None:
@@ -124,7 +137,10 @@ class BrokerStorage:
         return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
     def _create(self) -> Path | None:
-        """Copy the event log to a new directory in TMPDIR. Return None if TMPDIR is no better than the store."""
+        """Copy the event log to a new directory in TMPDIR.
+
+        Return None if TMPDIR is no better than the store.
+        """
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
             parent = Path(tempfile.gettempdir())
             if parent.stat().st_dev == self._store.stat().st_dev:
@@ -173,7 +189,8 @@ class BrokerStorage:
         if self._reserve.exists() or shutil.disk_usage(self._store).free < 2 * RESERVE_BYTES:
             return
         with DurableFile(self._reserve, 0o600) as file:
-            file.write(os.urandom(RESERVE_BYTES))  # A file system with compression would not store zeros.
+            # A file system with compression would not store zeros.
+            file.write(os.urandom(RESERVE_BYTES))
 
 
 def _has_space(directory: Path) -> bool:
@@ -202,14 +219,16 @@ def _role(metadata_file: Path) -> tuple[bool, str]:
 class LogCopy:
     """Copies the event log of a nats-server, which may be running, from one directory to another.
 
-    The server appends to numbered block files. They are copied in order, so an interrupted copy resembles the disk of a
-    server that has crashed. The server rebuilds its indexes from the blocks, and discards an incomplete last event.
+    The server appends to numbered block files. They are copied in order, so an interrupted copy
+    resembles the disk of a server that has crashed. The server rebuilds its indexes from the
+    blocks, and discards an incomplete last event.
     """
 
     def __init__(self, source: Path, destination: Path) -> None:
         self.source = source
         self._destination = destination
-        self._versions: dict[Path, tuple[int, int]] = {}  # The size and modification time of each copied file.
+        # The size and modification time of each copied file.
+        self._versions: dict[Path, tuple[int, int]] = {}
         self._contents: dict[Path, _Contents] = {}
 
     def is_outdated(self) -> bool:

@@ -1,7 +1,8 @@
 """Starts, finds and supervises the NATS broker and the services for a launcher (a `reknit run` process).
 
-The process that starts a broker also runs the four services: one launcher of the job in an embedded control plane, or
-`reknit up`. Every other launcher only connects, and reports the services that do not respond.
+The process that starts a broker also runs the four services: one launcher of the job in an embedded
+control plane, or `reknit up`. Every other launcher only connects, and reports the services that do
+not respond.
 """
 
 from __future__ import annotations
@@ -42,20 +43,29 @@ from .process_supervisor import ProcessSupervisor, module
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 DASHBOARD_PORT_FILE = "monitor.port"
 MAX_MISSED_PINGS = 10
-"""Consecutive pings without a reply after which a service is restarted, or reported if it is external.
+"""Consecutive pings without a reply after which a service is restarted, or reported if it is
+external.
 
 A duration would also count the time for which the launcher itself was blocked or suspended.
 """
-_STOP_TIMEOUT = 30.0  # Seconds for stopping the broker, copying its last events and releasing its lock.
+# Seconds for stopping the broker, copying its last events and releasing its lock.
+_STOP_TIMEOUT = 30.0
 PING_INTERVAL = 1.0
-_HEALTHY_PING_INTERVAL = 3.0  # Replaces `PING_INTERVAL` while all services have replied to the last ping.
+# Replaces `PING_INTERVAL` while all services have replied to the last ping.
+_HEALTHY_PING_INTERVAL = 3.0
 _PING_TIMEOUT = 0.8
 _MAX_RETRY_PAUSE = 5.0
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
-"""Seconds between the broker's pings. Only ring mode needs the disconnect of an unresponsive client as evidence."""
+"""Seconds between the broker's pings.
+
+Only ring mode needs the disconnect of an unresponsive client as evidence.
+"""
 _JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
-_NOTICE_DELAY = 5.0  # Seconds of waiting for an external membership service after which a warning is printed.
-_START_SERVICES_HINT = f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
+# Seconds of waiting for an external membership service after which a warning is printed.
+_NOTICE_DELAY = 5.0
+_START_SERVICES_HINT = (
+    f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
+)
 _TRACES = "REKNIT_TRACE_DIR"
 _TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
@@ -81,7 +91,8 @@ class ControlPlane:
         restart_mode_only: bool = False,
     ) -> None:
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
-        self.directory = directory  # The directory with the broker's store; None for an external broker.
+        # The directory with the broker's store; None for an external broker.
+        self.directory = directory
         self.ours = False  # Whether this process runs the broker.
         self._is_external = False
         self._logs = logs
@@ -123,7 +134,8 @@ class ControlPlane:
     def dashboard_message(self) -> tuple[str, bool]:
         """Return a message with the dashboard's URL or error, and whether the dashboard is available.
 
-        The message is empty unless this launcher runs the monitor service. Each call refreshes it in the background.
+        The message is empty unless this launcher runs the monitor service. Each call refreshes it
+        in the background.
         """
         is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
         if self.ours and not is_reading:
@@ -140,17 +152,25 @@ class ControlPlane:
 
     def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
         """Set the broker's address and credentials in advance, so that they are the same whichever node starts it."""
-        self._endpoint, self._host, self._port, self._credentials = endpoint, host, port, credentials
+        self._endpoint = endpoint
+        self._host = host
+        self._port = port
+        self._credentials = credentials
 
     def own(self, holder: str, *, host: str = "", port: int = 0) -> bool:
         """Start the local NATS broker. Return False if another process already runs it.
 
-        Call this on the main thread, because the kernel kills the broker when the thread that started it exits.
+        Call this on the main thread, because the kernel kills the broker when the thread that
+        started it exits.
         """
         assert self.directory is not None
         self._host = host or self._host
         # A read-only command releases the lock quickly, so wait for it.
-        timeout = broker_lookup.READER_TIMEOUT if self.directory.holder().startswith(broker_lookup.READ) else 0.3
+        timeout = (
+            broker_lookup.READER_TIMEOUT
+            if self.directory.holder().startswith(broker_lookup.READ)
+            else 0.3
+        )
         if not self._lock.enter_context(self.directory.control(holder, wait=timeout)):
             self._lock.close()
             return False
@@ -186,7 +206,8 @@ class ControlPlane:
                     return
             if time.monotonic() > deadline:
                 raise ControlPlaneUnreachable(
-                    f"the broker of {self.directory.path} (run by {self.directory.holder()}) is not responding",
+                    f"the broker of {self.directory.path} (run by {self.directory.holder()}) is "
+                    "not responding",
                     hint="try again, or stop that process",
                 )
             await asyncio.sleep(0.05)
@@ -220,27 +241,37 @@ class ControlPlane:
             await asyncio.sleep(PING_INTERVAL)
 
     async def _start(self, name: str) -> None:
-        env = {child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint), _TRACES: str(self._logs.traces)}
+        env = {
+            child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint),
+            _TRACES: str(self._logs.traces),
+        }
         if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
             env[JOB] = self.directory.name
         if name == "monitor":
             await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
             env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
             env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
-            env["REKNIT_HOME"] = str(self._logs.home)  # The monitor reads the workers' log files from there.
-        await self._supervisor.start(module(name, f"reknit.services.{name}", env, self._logs.logs / f"{name}.log"))
+            # The monitor reads the workers' log files from there.
+            env["REKNIT_HOME"] = str(self._logs.home)
+        await self._supervisor.start(
+            module(name, f"reknit.services.{name}", env, self._logs.logs / f"{name}.log")
+        )
 
     def _remove_dashboard_files(self) -> None:
         self._dashboard_port_file.unlink(missing_ok=True)
         if isinstance(self.directory, JobDirectory):
-            # A page that stayed open has sent the previous token to any process that took over the port.
+            # A page that stayed open has sent the previous token to any process that took over the
+            # port.
             (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def _ping_services(self, bus: Bus) -> set[str]:
         return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
 
     async def wait_for_services(self, bus: Bus, within: float) -> list[str]:
-        """Wait up to `within` seconds for all services to reply. Return the names of those that did not."""
+        """Wait up to `within` seconds for all services to reply.
+
+        Return the names of those that did not.
+        """
         deadline = time.monotonic() + within
         missing = list(SERVICES)
         while missing and time.monotonic() < deadline:
@@ -300,7 +331,9 @@ class ControlPlane:
                 self._notify(f"failed to restart the broker: {error}", True)
                 await asyncio.sleep(pause)
                 pause = min(_MAX_RETRY_PAUSE, pause * 2)
-            are_healthy = all(one.has_replied and not one.missed_pings for one in self._services.values())
+            are_healthy = all(
+                one.has_replied and not one.missed_pings for one in self._services.values()
+            )
             interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
             if time.monotonic() - pinged_at >= interval and bus.connected:
                 pinged_at = time.monotonic()
@@ -321,7 +354,11 @@ class ControlPlane:
         broker.storage.maintain()
         copy_error = broker.storage.copy_error
         if copy_error is not None and self._copy_error is None:
-            self._notify(f"failed to copy events to {broker.store}: {copy_error}; retrying while the job runs", True)
+            self._notify(
+                f"failed to copy events to {broker.store}: {copy_error}; retrying while the job "
+                "runs",
+                True,
+            )
         self._copy_error = copy_error
         failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
         if failure is None:
@@ -329,27 +366,41 @@ class ControlPlane:
         elif failure.has_space:
             broker.stop()
             broker.start()
-            self._notify(f"restarted the broker, which has space again after a failed write to {failure.cause}", True)
+            self._notify(
+                "restarted the broker, which has space again after a failed write to "
+                f"{failure.cause}",
+                True,
+            )
         elif self.storage_problem is None:
             self.storage_problem = f"the broker cannot store events in {failure.cause}"
-            self._notify(f"{self.storage_problem}; free some space, or the job cannot recover from a failure", True)
+            self._notify(
+                f"{self.storage_problem}; free some space, or the job cannot recover from a "
+                "failure",
+                True,
+            )
 
     async def _watch_services(self, bus: Bus) -> None:
         responding = await self._ping_services(bus)
         for name, state in self._services.items():
             if name in responding:
                 state.has_replied = True
-            if name in responding or not bus.connected:  # A service cannot reply without the broker.
+            # A service cannot reply without the broker.
+            if name in responding or not bus.connected:
                 state.missed_pings = 0
                 continue
             state.missed_pings += 1
             if not self.ours:
                 if state.missed_pings == MAX_MISSED_PINGS:
                     self._notify(
-                        f"the {name} service is not responding; check that `reknit up` or `reknit service {name}` runs",
+                        f"the {name} service is not responding; check that `reknit up` or `reknit "
+                        f"service {name}` runs",
                         True,
                     )
-            elif state.has_replied and state.missed_pings >= MAX_MISSED_PINGS and self._supervisor.pid(name):
+            elif (
+                state.has_replied
+                and state.missed_pings >= MAX_MISSED_PINGS
+                and self._supervisor.pid(name)
+            ):
                 self._notify(f"the {name} service is not responding; restarting it", True)
                 state.has_replied = False
                 self._supervisor.signal(name, signal.SIGKILL)
@@ -361,7 +412,11 @@ class ControlPlane:
         try:
             BackgroundWriter("broker-stop").call(self._stop).result(_STOP_TIMEOUT)
         except TimeoutError:
-            self._notify(f"failed to stop the broker: the state directory {self._logs.home} is not responding", True)
+            self._notify(
+                f"failed to stop the broker: the state directory {self._logs.home} is not "
+                "responding",
+                True,
+            )
 
     def _stop(self) -> None:
         if self._broker is not None and (warning := self._broker.stop()):
@@ -374,7 +429,9 @@ class ControlPlane:
             self._broker.kill()
 
 
-def read_dashboard_message(directory: ControlDirectory, endpoint: Endpoint | None) -> tuple[str, bool]:
+def read_dashboard_message(
+    directory: ControlDirectory, endpoint: Endpoint | None
+) -> tuple[str, bool]:
     """Return a message with the dashboard's URL or error, and whether the dashboard is available.
 
     The message is empty until the monitor service has started.
@@ -397,7 +454,9 @@ def read_dashboard_message(directory: ControlDirectory, endpoint: Endpoint | Non
 @contextlib.contextmanager
 def temporary_membership_service(endpoint: Endpoint) -> Iterator[None]:
     """Run the membership service on a broker that a command has started for a job without launchers."""
-    env = os.environ | {child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))}
+    env = os.environ | {
+        child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))
+    }
     command = with_parent_death_signal([sys.executable, "-P", "-m", "reknit.services.membership"])
     with subprocess.Popen(command, env=env, stderr=subprocess.DEVNULL) as process:
         try:

@@ -1,4 +1,7 @@
-"""Adds a token to the dashboard's URL. The token depends on who may be able to read the printed URL."""
+"""Adds a token to the dashboard's URL.
+
+The token depends on who may be able to read the printed URL.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ def read_token(file: Path) -> str | None:
 def with_token(url: str, token: str | None, *, on_terminal: bool, secured: bool) -> str:
     """Return the URL to print.
 
-    A pipe or a file may be a log that other users can read, such as the output file of a Slurm job. It therefore
-    receives only the view token, and no token in a secured cluster.
+    A pipe or a file may be a log that other users can read, such as the output file of a Slurm job.
+    It therefore receives only the view token, and no token in a secured cluster.
     """
     if token is None or (secured and not on_terminal):
         return url

@@ -4,12 +4,14 @@
     endpoint = broker.start()
     broker.stop()
 
-A broker that restarts with the same store has the same port and credentials, so its clients reconnect by themselves.
+A broker that restarts with the same store has the same port and credentials, so its clients
+reconnect by themselves.
 
-The store contains `jetstream/` (the event log), `nats.conf`, `credentials.json`, `port`, `nats.log` and `lock`. The
-store of a secured broker also has copies of the certificate authority's files. The files that reknit writes are
-readable only by their owner, and are replaced atomically. The nats-server process itself holds the lock, because two
-servers would corrupt the store. The server may work on a local copy of the store; see `broker_storage.py`.
+The store contains `jetstream/` (the event log), `nats.conf`, `credentials.json`, `port`, `nats.log`
+and `lock`. The store of a secured broker also has copies of the certificate authority's files. The
+files that reknit writes are readable only by their owner, and are replaced atomically. The
+nats-server process itself holds the lock, because two servers would corrupt the store. The server
+may work on a local copy of the store; see `broker_storage.py`.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ MAX_PAYLOAD = 8 * 1024 * 1024  # Bytes; enough for a membership event with thous
 _LOG_LIMIT = 16 * 1024 * 1024
 _NO_SPACE = ("no space left on device", "disk quota exceeded")
 _WRITE_ERRORS = ("ritical write error", "failed to store")
-"""Substrings that indicate a failed write in nats-server's log. The second also occurs in harmless messages."""
+"""Substrings that indicate a failed write in nats-server's log.
+
+The second also occurs in harmless messages.
+"""
 _LOG_SCAN_BYTES = 1 << 16
 _NO_LIMIT = 1 << 60
 _ATTEMPTS = 5
@@ -60,7 +65,10 @@ _LOG_TAIL = 4096
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """The server name and passwords of an embedded NATS broker. They are generated once and reused across restarts."""
+    """The server name and passwords of an embedded NATS broker.
+
+    They are generated once and reused across restarts.
+    """
 
     server_name: str
     user: str
@@ -87,7 +95,9 @@ class BrokerStore:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise UsageError(f"cannot use the broker's data directory {self.path}: {error}") from error
+            raise UsageError(
+                f"cannot use the broker's data directory {self.path}: {error}"
+            ) from error
         if not locked(lock):
             holder = os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(lock)
@@ -98,14 +108,18 @@ class BrokerStore:
         return lock
 
     def credentials(self, known: Credentials | None = None) -> Credentials:
-        """Return the broker's saved credentials. If there are none, save and return `known` or newly generated ones."""
+        """Return the broker's saved credentials.
+
+        If there are none, save and return `known` or newly generated ones.
+        """
         path = self.path / "credentials.json"
         if path.exists():
             try:
                 return msgspec.json.decode(path.read_bytes(), type=Credentials)
             except msgspec.MsgspecError as error:
                 raise UsageError(
-                    f"{path} is damaged: {error}", hint="remove the file, and give the new credentials to all clients"
+                    f"{path} is damaged: {error}",
+                    hint="remove the file, and give the new credentials to all clients",
                 ) from error
         created = known or Credentials(
             server_name=f"reknit-{secrets.token_hex(6)}",
@@ -152,14 +166,19 @@ class BrokerStore:
 
 
 def _copy_changed(secure: Path, store: Path) -> bool:
-    """Copy the TLS certificates and security settings to the broker's data directory. Return True if any changed."""
+    """Copy the TLS certificates and security settings to the broker's data directory.
+
+    Return True if any changed.
+    """
     changed = False
     for name in _SECURITY_FILES:
         try:
             wanted = (secure / "broker" / name).read_bytes()
         except OSError as error:
             hint = "run `reknit secure init` to recreate the file"
-            raise UsageError(f"failed to read {error.filename}: {error.strerror}", hint=hint) from error
+            raise UsageError(
+                f"failed to read {error.filename}: {error.strerror}", hint=hint
+            ) from error
         if not (store / name).exists() or (store / name).read_bytes() != wanted:
             write_private(store / name, wanted)
             changed = True
@@ -168,7 +187,9 @@ def _copy_changed(secure: Path, store: Path) -> bool:
 
 def _migrate_event_log(secure: Path | None, store: Path, plain_account: str) -> None:
     """Move the event log to the directory of the current NATS account, which changes when the cluster is secured."""
-    wanted = store / "jetstream" / (read_key(str(key_path(secure))).account if secure else plain_account)
+    wanted = (
+        store / "jetstream" / (read_key(str(key_path(secure))).account if secure else plain_account)
+    )
     with contextlib.suppress(ValueError):  # No event log exists yet.
         (streams,) = store.glob("jetstream/*/streams")
         if not wanted.exists():
@@ -181,7 +202,9 @@ def binary() -> Path:
     try:
         files = importlib.metadata.files(_PACKAGE) or []
     except importlib.metadata.PackageNotFoundError:
-        raise UsageError(f"nats-server was not found: the package {_PACKAGE} is not installed", hint=hint) from None
+        raise UsageError(
+            f"nats-server was not found: the package {_PACKAGE} is not installed", hint=hint
+        ) from None
     for file in files:
         if file.name in ("nats-server", "nats-server.exe"):
             path = Path(str(file.locate())).resolve()
@@ -221,11 +244,14 @@ class Broker:
         store: Directory for the event log and the server's configuration.
         port: Port to listen on. 0 reuses the store's previous port, or selects a free one.
         host: Address to listen on.
-        die_with_parent: Kill the server when the thread that called `start` exits, even through SIGKILL.
+        die_with_parent: Kill the server when the thread that called `start` exits, even through
+            SIGKILL.
         secure: Directory of a certificate authority. If set, clients need a credentials file.
         credentials: Replacement for the credentials in the store.
-        temporary: Select a free port and do not save it, so that the clients of the previous server do not reconnect.
-        ping_interval: Seconds between two pings. An unresponsive client is disconnected after three intervals.
+        temporary: Select a free port and do not save it, so that the clients of the previous server
+            do not reconnect.
+        ping_interval: Seconds between two pings. An unresponsive client is disconnected after three
+            intervals.
     """
 
     def __init__(
@@ -253,7 +279,8 @@ class Broker:
         self._die_with_parent = die_with_parent
         self._process: subprocess.Popen[bytes] | None = None
         self._endpoint: Endpoint | None = None
-        self._credentials: Credentials | None = None  # Reused if the store is lost, so that clients can reconnect.
+        # Reused if the store is lost, so that clients can reconnect.
+        self._credentials: Credentials | None = None
         self._port = 0
         self._checked_log_size = 0  # Size of the server's log at the last storage check.
         self._write_error = ""
@@ -285,11 +312,13 @@ class Broker:
         return self._endpoint
 
     def start(self) -> Endpoint:
-        """Start nats-server and wait until it accepts connections. A restarted server keeps its address.
+        """Start nats-server and wait until it accepts connections.
+
+        A restarted server keeps its address.
 
         Raises:
-            UsageError: If the port is in use, the data directory is locked or not writable, or nats-server is not
-                installed.
+            UsageError: If the port is in use, the data directory is locked or not writable, or
+                nats-server is not installed.
             ControlPlaneUnreachable: If the server exits or does not respond in time.
         """
         if self.alive:
@@ -333,7 +362,9 @@ class Broker:
             system_password=credentials.system_password,
         )
         if self._key:
-            self._endpoint = Endpoint(url=self._endpoint.url, key=self._key, store=credentials.server_name)
+            self._endpoint = Endpoint(
+                url=self._endpoint.url, key=self._key, store=credentials.server_name
+            )
         return self._endpoint
 
     def reload(self) -> None:
@@ -341,7 +372,12 @@ class Broker:
 
         Call this periodically.
         """
-        if self._secure and self._process and self.alive and _copy_changed(self._secure, self.storage.directory):
+        if (
+            self._secure
+            and self._process
+            and self.alive
+            and _copy_changed(self._secure, self.storage.directory)
+        ):
             self._process.send_signal(signal.SIGHUP)
 
     def stop(self, grace: float = 5.0) -> str | None:
@@ -376,9 +412,12 @@ class Broker:
             self._process = None
 
     def check_storage(self) -> StorageFailure | None:
-        """Check that the server can still store events, and try to free space if it cannot. This call can block.
+        """Check that the server can still store events, and try to free space if it cannot.
 
-        After a failed write, nats-server acknowledges no events until it is restarted. Stored events are not lost.
+        This call can block.
+
+        After a failed write, nats-server acknowledges no events until it is restarted. Stored
+        events are not lost.
         """
         files = self._working_files
         log_size = files.log_size()
@@ -421,7 +460,8 @@ class Broker:
             stderr=subprocess.DEVNULL,
             cwd=self.storage.directory,
             pass_fds=(lock,),
-            start_new_session=True,  # Ctrl-C must reach only the supervisor, which stops the broker last.
+            # Ctrl-C must reach only the supervisor, which stops the broker last.
+            start_new_session=True,
         )
         name_holder(lock, str(self._process.pid))
         deadline = time.monotonic() + _STARTUP_TIMEOUT
@@ -431,11 +471,14 @@ class Broker:
             if code is not None:
                 self._process = None
                 lines = self._working_files.log_since(log_from)
-                messages = " / ".join([line for line in lines if "[FTL]" in line or "[ERR]" in line] or lines[-3:])
+                messages = " / ".join(
+                    [line for line in lines if "[FTL]" in line or "[ERR]" in line] or lines[-3:]
+                )
                 if "address already in use" in messages:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
-                    f"nats-server exited with code {code}: {messages or 'no log'}", hint=f"see {self._files.log}"
+                    f"nats-server exited with code {code}: {messages or 'no log'}",
+                    hint=f"see {self._files.log}",
                 )
             problem = _probe(_reachable(self.host), port, credentials, self._key)
             if not problem:
@@ -462,10 +505,11 @@ class Broker:
             "logfile_size_limit": _LOG_LIMIT,
             "jetstream": {
                 "store_dir": ".",
-                # Acknowledge an event only when it is on disk. The default is one fsync every 2 minutes.
+                # Acknowledge an event only when it is on disk. The default is one fsync every 2
+                # minutes.
                 "sync_interval": "always",
-                # Let the disk be the only limit. The default, 3/4 of the free space at startup, can be less than what
-                # is already stored, and does not grow when space is freed.
+                # Let the disk be the only limit. The default, 3/4 of the free space at startup, can
+                # be less than what is already stored, and does not grow when space is freed.
                 "max_file_store": _NO_LIMIT,
             },
             "accounts": {
@@ -473,13 +517,18 @@ class Broker:
                     "jetstream": "enabled",
                     "users": [{"user": credentials.user, "password": credentials.password}],
                 },
-                SYSTEM_ACCOUNT: {"users": [{"user": credentials.system_user, "password": credentials.system_password}]},
+                SYSTEM_ACCOUNT: {
+                    "users": [
+                        {"user": credentials.system_user, "password": credentials.system_password}
+                    ]
+                },
             },
             "system_account": SYSTEM_ACCOUNT,
         }
         if self._secure:
             del config["accounts"], config["system_account"]
-        text = json.dumps(config, indent=1, ensure_ascii=False)  # The configuration language has no Unicode escapes.
+        # The configuration language has no Unicode escapes.
+        text = json.dumps(config, indent=1, ensure_ascii=False)
         return f"{text[1:-1]}include {_SECURITY_CONFIG}\n" if self._secure else text
 
     def _port_error(self, port: int) -> PortInUseError:
@@ -487,7 +536,10 @@ class Broker:
             hint = "choose a different port with --port, or 0 for a free one"
         else:
             previous = self._files.port_file
-            hint = f"stop that process, choose a port with --port, or remove {previous} to select a free port"
+            hint = (
+                f"stop that process, choose a port with --port, or remove {previous} to select a "
+                "free port"
+            )
         return PortInUseError(f"port {port} is in use by {_port_owner(port)}", hint=hint)
 
 
@@ -500,14 +552,25 @@ def _reachable(host: str) -> str:
 
 
 def _probe(host: str, port: int, credentials: Credentials, key: str) -> str:
-    """Check that the expected NATS broker is listening at an address. Return an error message, or "" on success."""
+    """Check that the expected NATS broker is listening at an address.
+
+    Return an error message, or "" on success.
+    """
     login = json.dumps(
-        {"verbose": False, "pedantic": False, "user": credentials.user, "pass": credentials.password, "lang": "probe"}
+        {
+            "verbose": False,
+            "pedantic": False,
+            "user": credentials.user,
+            "pass": credentials.password,
+            "lang": "probe",
+        }
     )
     try:
         with (
             socket.create_connection((host, port), timeout=1.0) as plain,
-            broker_context(key).wrap_socket(plain, server_hostname=BROKER_NAME) if key else plain as probe,
+            broker_context(key).wrap_socket(plain, server_hostname=BROKER_NAME)
+            if key
+            else plain as probe,
             probe.makefile("rb") as lines,
         ):
             info = lines.readline()
@@ -528,7 +591,11 @@ def _port_owner(port: int) -> str:
     """Describe the process that listens on a port, if this user is allowed to see it."""
     with contextlib.suppress(psutil.Error, OSError):
         for connection in psutil.net_connections("tcp"):
-            if connection.status == psutil.CONN_LISTEN and connection.laddr and connection.laddr.port == port:
+            if (
+                connection.status == psutil.CONN_LISTEN
+                and connection.laddr
+                and connection.laddr.port == port
+            ):
                 if connection.pid is None:
                     break
                 return f"pid {connection.pid} ({psutil.Process(connection.pid).name()})"

@@ -22,12 +22,25 @@ from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
+from reknit.events import (
+    AnyHeartbeat,
+    JobFinished,
+    JobSubmitted,
+    NodeHeartbeat,
+    ServerHeartbeat,
+    WorkerHeartbeat,
+)
 from reknit.events.subjects import valid_name
 from reknit.job.report import reducer as report_reducer
 from reknit.job.report.timeline import Timeline
 from reknit.job.status.json_report import report
-from reknit.job.status.liveness import ABSENT, RUNNING, Liveness, displayed_state, liveness_without_heartbeats
+from reknit.job.status.liveness import (
+    ABSENT,
+    RUNNING,
+    Liveness,
+    displayed_state,
+    liveness_without_heartbeats,
+)
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
 from reknit.security.key_file import ALL_JOBS, read_key
@@ -51,7 +64,10 @@ class JobReader:
     endpoint: Endpoint  # The broker's endpoint.
 
     async def log(self, areas: Sequence[str] | None = None) -> list[Received]:
-        """Return the job's stored events in order. `areas` optionally selects event categories, such as `worker`."""
+        """Return the job's stored events in order.
+
+        `areas` optionally selects event categories, such as `worker`.
+        """
         return await self.bus.backlog(job=self.job, areas=areas)
 
     async def heartbeats(self, seconds: float) -> list[AnyHeartbeat]:
@@ -62,7 +78,8 @@ class JobReader:
         latest: dict[str, AnyHeartbeat] = {}
         if self.live:
             await self.bus.subscribe_heartbeats(
-                lambda _job, heartbeat: latest.update({_sender_of(heartbeat): heartbeat}), job=self.job
+                lambda _job, heartbeat: latest.update({_sender_of(heartbeat): heartbeat}),
+                job=self.job,
             )
             await asyncio.sleep(seconds)
         return list(latest.values())
@@ -74,7 +91,9 @@ class JobReader:
     def liveness_without_heartbeats(self, status: Status) -> Liveness:
         """Return whether the job can still be running, given that none of its nodes responds."""
         reachable = self.live and self.bus.connected
-        return liveness_without_heartbeats(status, self.directory.launchers(), broker_reachable=reachable)
+        return liveness_without_heartbeats(
+            status, self.directory.launchers(), broker_reachable=reachable
+        )
 
 
 def _sender_of(heartbeat: AnyHeartbeat) -> str:
@@ -96,7 +115,9 @@ def run_service(job: str) -> str:
     return f"run-{job}"
 
 
-async def responding_nodes(bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT) -> set[str]:
+async def responding_nodes(
+    bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT
+) -> set[str]:
     """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
     return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
 
@@ -124,19 +145,28 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
 
     If no job is specified, the most recent job is used and its name is printed to stderr.
     """
-    home, control, name = Home.at(settings.control.home), settings.control, settings.job.job
-    directory = None if control.nats or _is_remote_job(home, name) else local_job_directory(home, name)
+    home = Home.at(settings.control.home)
+    control = settings.control
+    name = settings.job.job
+    directory = (
+        None if control.nats or _is_remote_job(home, name) else local_job_directory(home, name)
+    )
     if directory is not None:
         with broker_lookup.reading(home, directory) as (found, live):
             endpoint = found.acting_as("", directory.name)
             async with _connected(endpoint) as bus:
                 yield JobReader(bus, directory.name, directory, live, endpoint)
         return
-    known = broker_lookup.given(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
+    known = (
+        broker_lookup.given(control.nats, control.nats_replicas)
+        if control.nats
+        else home.up.endpoint()
+    )
     if known is None:
         raise unknown(name, [job.name for job in home.jobs()])
     only = read_key(known.key).job if known.key else ALL_JOBS
-    if known.key and not name:  # A connection with credentials is scoped to one job, so find the job first.
+    # A connection with credentials is scoped to one job, so find the job first.
+    if known.key and not name:
         async with _connected(known) as bus:
             name = await _resolve_on_broker(bus, name, only)
     known = known.acting_as("", name and valid_name(name, "job"))
@@ -159,7 +189,10 @@ def needs_broker_lookup(settings: Settings) -> bool:
     """Return True if the job and its checkpoint directory must be looked up on the broker instead of locally."""
     if not settings.control.nats:
         return _is_remote_job(Home.at(settings.control.home), settings.job.job)
-    known = bool(settings.job.job) and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
+    known = (
+        bool(settings.job.job)
+        and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
+    )
     return not known or settings.is_from_flag("nats")
 
 
@@ -171,11 +204,15 @@ def local_job_directory(home: Home, name: str) -> JobDirectory:
         if not directory.path.is_dir():
             error = unknown(name, [job.name for job in known])
             if home.up.store.is_dir():
-                error.hint += "; jobs of other machines are visible only while `reknit up` is running"
+                error.hint += (
+                    "; jobs of other machines are visible only while `reknit up` is running"
+                )
             raise error
         return directory
     if not known:
-        raise UsageError("no jobs have been run on this machine", hint="start one with: reknit run script.py")
+        raise UsageError(
+            "no jobs have been run on this machine", hint="start one with: reknit run script.py"
+        )
     output.note(f"job {known[0].name}")
     return known[0]
 
@@ -185,7 +222,10 @@ def _is_remote_job(home: Home, name: str) -> bool:
 
 
 async def _resolve_on_broker(bus: Bus, name: str, among: str) -> str:
-    """Return `name` after checking that the broker has a job of that name. An empty name selects the latest job."""
+    """Return `name` after checking that the broker has a job of that name.
+
+    An empty name selects the latest job.
+    """
     known: dict[str, None] = {}
     for received in await bus.backlog(job=among, areas=["job"]):
         if isinstance(received.event, JobSubmitted | JobFinished):
@@ -196,7 +236,10 @@ async def _resolve_on_broker(bus: Bus, name: str, among: str) -> str:
             raise unknown(name, list(known))
         return name
     if not known:
-        raise UsageError("no jobs have been submitted to this broker", hint="start one with: reknit run script.py")
+        raise UsageError(
+            "no jobs have been submitted to this broker",
+            hint="start one with: reknit run script.py",
+        )
     latest = list(known)[-1]
     output.note(f"job {latest}")
     return latest
@@ -219,7 +262,10 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
 
 
 async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
-    """Build a job's status from its events and heartbeats. Also return whether any of its nodes is running."""
+    """Build a job's status from its events and heartbeats.
+
+    Also return whether any of its nodes is running.
+    """
     found = Status(reader.job)
     log: list[Received] = []
     is_abridged = await reader.bus.read(log.append, job=reader.job, abridged=True)
@@ -243,20 +289,27 @@ async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
 
 
 async def with_heartbeats(reader: JobReader, found: Status) -> tuple[Status, Liveness]:
-    """Add heartbeats to a status from the event log. Also return whether any of the job's nodes is running."""
+    """Add heartbeats to a status from the event log.
+
+    Also return whether any of the job's nodes is running.
+    """
     if found.finished is not None:
         return found, ABSENT
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
         found = apply_heartbeat(found, heartbeat, time.monotonic())
-    # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is running.
+    # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is
+    # running.
     live = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
     live = live or bool(await reader.alive(list(found.nodes)))
     return found, RUNNING if live else reader.liveness_without_heartbeats(found)
 
 
 def status_report(found: Status, liveness: Liveness) -> dict[str, Any]:
-    """Return a job's status as JSON-compatible values. A run without live nodes is `interrupted` or `unknown`."""
+    """Return a job's status as JSON-compatible values.
+
+    A run without live nodes is `interrupted` or `unknown`.
+    """
     summary = report(found, time.monotonic() if liveness.state == "running" else None)
     if (replacement := displayed_state(found, liveness)) is not None:
         summary["state"], summary["reason"] = replacement
@@ -267,8 +320,11 @@ def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable
     """Build the error for a request to a job that may be running, but cannot be reached."""
     return ControlPlaneUnreachable(
         f"the state of job {job!r} is unknown: {liveness.reason}",
-        hint="restore the connection to the broker (`reknit up` restarts a shared one), or send SIGTERM to `reknit "
-        f"run` on each node; if those nodes no longer exist, run `reknit stop --force --job {job}`",
+        hint=(
+            "restore the connection to the broker (`reknit up` restarts a shared one), or send "
+            "SIGTERM to `reknit run` on each node; if those nodes no longer exist, run `reknit "
+            f"stop --force --job {job}`"
+        ),
     )
 
 
@@ -284,7 +340,8 @@ async def open_active_job(
         The reader, the job's status, and whether any of the job's nodes is running.
 
     Raises:
-        UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes is running.
+        UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes
+            is running.
         ControlPlaneUnreachable: If `must_live` is set and it is unknown whether the job is running.
     """
     async with open_job(settings) as reader:
@@ -303,7 +360,9 @@ async def open_active_job(
             raise UsageError(
                 f"job {reader.job!r} was interrupted and is not running",
                 hint=hint
-                or f"repeat its `reknit run --job {reader.job} …` command to resume it, or run `reknit stop --job "
-                f"{reader.job}`",
+                or (
+                    f"repeat its `reknit run --job {reader.job} …` command to resume it, or run "
+                    f"`reknit stop --job {reader.job}`"
+                ),
             )
         yield reader, found, liveness

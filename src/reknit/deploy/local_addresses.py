@@ -19,8 +19,8 @@ WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are rec
 def route_to(url: str) -> str:
     """Return this machine's address on the route to a broker, which other clients of that broker can reach.
 
-    The hostname is unsuitable, because it often resolves to 127.0.1.1 or only on the host itself. If `url` lists
-    several brokers, the first one with a non-loopback route is used.
+    The hostname is unsuitable, because it often resolves to 127.0.1.1 or only on the host itself.
+    If `url` lists several brokers, the first one with a non-loopback route is used.
     """
     routes = [_route_to(part.strip()) for part in url.split(",")]
     return next((route for route in routes if not is_loopback(route)), routes[0])
@@ -28,12 +28,14 @@ def route_to(url: str) -> str:
 
 def _route_to(url: str) -> str:
     parts = urllib.parse.urlsplit(url)
-    host, port = parts.hostname or loopback(), parts.port or 4222
+    host = parts.hostname or loopback()
+    port = parts.port or 4222
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except OSError:
         return loopback()
-    for family, _, _, _, address in found:  # This machine may have no route for some of the address families.
+    # This machine may have no route for some of the address families.
+    for family, _, _, _, address in found:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(address)  # Connecting a UDP socket sends no packet.
             return str(probe.getsockname()[0])
@@ -50,7 +52,9 @@ def is_local(host: str) -> bool:
     if host == socket.gethostname():
         return True
     try:
-        resolved = {str(info[4][0]) for info in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)}
+        resolved = {
+            str(info[4][0]) for info in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        }
     except OSError:
         return False
     own = {address.address for addresses in psutil.net_if_addrs().values() for address in addresses}
@@ -59,9 +63,18 @@ def is_local(host: str) -> bool:
 
 def external_address() -> str:
     """Return this machine's address on its default route, or else its first IPv4 address that is not a loopback."""
-    default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")  # Documentation addresses; nothing is sent.
-    interfaces = [a.address for found in psutil.net_if_addrs().values() for a in found if a.family == socket.AF_INET]
-    return next((address for address in (default_route, *interfaces) if not is_loopback(address)), loopback())
+    # Documentation addresses; nothing is sent.
+    default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")
+    interfaces = [
+        a.address
+        for found in psutil.net_if_addrs().values()
+        for a in found
+        if a.family == socket.AF_INET
+    ]
+    return next(
+        (address for address in (default_route, *interfaces) if not is_loopback(address)),
+        loopback(),
+    )
 
 
 def check_host(host: str) -> None:

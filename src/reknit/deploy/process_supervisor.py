@@ -1,7 +1,7 @@
 """Starts child processes, restarts them with exponential backoff, and stops them.
 
-Each child runs in its own session, so the terminal's Ctrl-C reaches only the supervisor. The kernel kills the children
-when the supervisor exits for any reason.
+Each child runs in its own session, so the terminal's Ctrl-C reaches only the supervisor. The kernel
+kills the children when the supervisor exits for any reason.
 """
 
 from __future__ import annotations
@@ -37,8 +37,10 @@ class Program:
 
     name: str  # Display name; unique within a supervisor.
     argv: tuple[str, ...]  # The command line. The first item is an absolute path.
-    env: Mapping[str, str] = dataclasses.field(default_factory=dict)  # Added to the inherited environment.
-    log: Path | None = None  # File for stdout and stderr. With None, output goes to the `lines` callback.
+    # Added to the inherited environment.
+    env: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # File for stdout and stderr. With None, output goes to the `lines` callback.
+    log: Path | None = None
     pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
     unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
 
@@ -46,7 +48,8 @@ class Program:
 def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
     """Return a `Program` that runs a Python module with `python -P -m`.
 
-    `-P` keeps the user's working directory off `sys.path`, so that a file such as `queue.py` cannot shadow a module.
+    `-P` keeps the user's working directory off `sys.path`, so that a file such as `queue.py` cannot
+    shadow a module.
     """
     return Program(name, (sys.executable, "-P", "-m", module_name), env, log)
 
@@ -58,7 +61,8 @@ class Backoff:
     initial: float = 0.1  # Seconds before the first restart; doubles after each failure.
     maximum: float = 5.0  # Maximum delay in seconds.
     healthy: float = 10.0  # Uptime in seconds that resets the failure count.
-    max_failures: int = 6  # Number of consecutive failures after which the program is not restarted.
+    # Number of consecutive failures after which the program is not restarted.
+    max_failures: int = 6
 
     def pause(self, failures: int) -> float | None:
         """Return the restart delay in seconds after `failures` consecutive failures, or None to stop retrying."""
@@ -71,14 +75,18 @@ class Backoff:
 class BrokerFailureCounter:
     """Counts a program's consecutive exits that were caused by an unreachable broker.
 
-    `Backoff` cannot detect this case, because the program waits for the broker long enough to look healthy.
+    `Backoff` cannot detect this case, because the program waits for the broker long enough to look
+    healthy.
     """
 
     maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
     times: int = 0
 
     def ended(self, code: int) -> bool:
-        """Record a child process's exit code. Return True if it has repeatedly failed to reach the broker."""
+        """Record a child process's exit code.
+
+        Return True if it has repeatedly failed to reach the broker.
+        """
         self.times = self.times + 1 if code == ControlPlaneUnreachable.exit_code else 0
         return self.gone
 
@@ -93,7 +101,8 @@ class Notice:
     """A notification that a supervised program has started or exited."""
 
     name: str
-    # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after `given up` it does not.
+    # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after
+    # `given up` it does not.
     what: Literal["started", "ended", "died", "given up"]
     pid: int = 0
     code: int = 0  # The exit code, or the negated signal number.
@@ -116,7 +125,9 @@ class Notice:
 ChangeCallback = Callable[[Notice], None]
 ExitPredicate = Callable[[int], Awaitable[bool]]
 OutputCallback = Callable[[str, bool, list[str]], None]
-"""Receives the program's name, whether the output is from stderr, and the lines without their newlines."""
+"""Receives the program's name, whether the output is from stderr, and the lines without their
+newlines.
+"""
 
 
 def become_supervisor(on_signal: Callable[[int], None]) -> None:
@@ -132,7 +143,10 @@ class ProcessSupervisor:
     """Starts child processes and restarts them when they exit, until the supervisor is stopped."""
 
     def __init__(
-        self, on_change: ChangeCallback, lines: OutputCallback | None = None, backoff: Backoff | None = None
+        self,
+        on_change: ChangeCallback,
+        lines: OutputCallback | None = None,
+        backoff: Backoff | None = None,
     ) -> None:
         self._stopping = False
         self._on_change = on_change
@@ -147,13 +161,16 @@ class ProcessSupervisor:
     async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
         """Start a program as a supervised child process, and return once the process has been spawned.
 
-        After each exit, `final` is called with the exit code. The program is restarted unless `final` returns True.
+        After each exit, `final` is called with the exit code. The program is restarted unless
+        `final` returns True.
         """
         if self.stopping():
             return
         self._final[program.name] = final
         process = await self._spawn(program)
-        self._tasks[program.name] = asyncio.create_task(self._watch(program, process), name=f"supervise {program.name}")
+        self._tasks[program.name] = asyncio.create_task(
+            self._watch(program, process), name=f"supervise {program.name}"
+        )
 
     def stopping(self) -> bool:
         """Return whether the supervisor is shutting down, in which case it starts no more processes."""
@@ -208,7 +225,10 @@ class ProcessSupervisor:
         await asyncio.wait(self._tasks.values(), timeout=5.0)
 
     def kill(self) -> None:
-        """Kill all child processes with SIGKILL and stop restarting them. This method does not need an event loop."""
+        """Kill all child processes with SIGKILL and stop restarting them.
+
+        This method does not need an event loop.
+        """
         self._stopping = True
         for name in list(self._processes):
             self._kill_session(name)
@@ -218,20 +238,24 @@ class ProcessSupervisor:
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)  # The child leads its own session and process group.
+            # The child leads its own session and process group.
+            os.killpg(process.pid, signal.SIGKILL)
         with contextlib.suppress(ProcessLookupError):
             process.kill()
 
     async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
         inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
-        # Schedulers send these signals to warn the ranks. They must not terminate a program that is still starting.
+        # Schedulers send these signals to warn the ranks. They must not terminate a program that is
+        # still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
         try:
             process = await asyncio.create_subprocess_exec(
                 *with_parent_death_signal(program.argv),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT,
+                stderr=asyncio.subprocess.PIPE
+                if program.log is None
+                else asyncio.subprocess.STDOUT,
                 env={**inherited, **program.env},
                 start_new_session=True,
                 pass_fds=program.pass_fds,
@@ -244,7 +268,9 @@ class ProcessSupervisor:
         return process
 
     async def _watch(self, program: Program, process: asyncio.subprocess.Process) -> int:
-        name, failures, code = program.name, 0, 0
+        name = program.name
+        failures = 0
+        code = 0
         try:
             while True:
                 started = time.monotonic()
@@ -254,7 +280,9 @@ class ProcessSupervisor:
                 if self.stopping() or (final is not None and await final(code)):
                     self._on_change(Notice(name, "ended", process.pid, code))
                     return code
-                failures = 1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
+                failures = (
+                    1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
+                )
                 pause = self._backoff.pause(failures)
                 tail = _last_line(self._tails.pop(name, b""))
                 if pause is None:
@@ -315,7 +343,8 @@ def sweep(within: float = 3.0) -> list[int]:
     """Kill and reap all descendants of this process.
 
     Returns:
-        The PIDs that are still alive after `within` seconds, because they are in uninterruptible sleep.
+        The PIDs that are still alive after `within` seconds, because they are in uninterruptible
+        sleep.
     """
     deadline = time.monotonic() + within
     while True:

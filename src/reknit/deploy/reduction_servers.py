@@ -17,7 +17,13 @@ from .process_supervisor import Program
 
 
 def server_program(
-    name: str, directory: JobDirectory, here: NodeSettings, *, endpoint: Endpoint, host: str, secret: str
+    name: str,
+    directory: JobDirectory,
+    here: NodeSettings,
+    *,
+    endpoint: Endpoint,
+    host: str,
+    secret: str,
 ) -> Program:
     """Return the command and environment of a reduction server for the job that `directory` belongs to.
 
@@ -37,7 +43,9 @@ def server_program(
         child_process_env.REDUCTION_SERVER: child_process_env.to_env(context),
         "REKNIT_TRACE_DIR": str(directory.traces),
     }
-    program = process_supervisor.module(name, "reknit.services.reduction", env, directory.logs / f"{name}.log")
+    program = process_supervisor.module(
+        name, "reknit.services.reduction", env, directory.logs / f"{name}.log"
+    )
     return dataclasses.replace(program, unset=SECRET_ENV)
 
 

@@ -1,8 +1,8 @@
 """Implements the rendezvous for torchrun's flags: one node starts the NATS broker, and the others wait for it.
 
-All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS sends to every client
-before authentication, contains the job's name and a hash of the ID that the user gave. Nodes therefore agree on the
-name even if they spell the address differently.
+All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS
+sends to every client before authentication, contains the job's name and a hash of the ID that the
+user gave. Nodes therefore agree on the name even if they spell the address differently.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ from .local_addresses import external_address, is_local, is_loopback, node_name,
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
 _LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
-_SERVER_NAME = re.compile(rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+))"')
+_SERVER_NAME = re.compile(
+    rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+))"'
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,11 +52,13 @@ class RendezvousRole:
     rendezvous: Rendezvous
     job: str
     secret: str = dataclasses.field(repr=False)
-    may_host: bool  # This node starts the broker, unless another launcher on this host has started it.
+    # This node starts the broker, unless another launcher on this host has started it.
+    may_host: bool
     address: str  # The address at which other nodes reach this node.
     node: str  # The default name of this node.
     job_id: str  # The value of `--job` or `--rdzv-id`, if any.
-    resumes: bool  # Whether the job resumes its unfinished run. Any node may be the first to submit it.
+    # Whether the job resumes its unfinished run. Any node may be the first to submit it.
+    resumes: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,7 +71,10 @@ class _Greeting:
     job: str
 
     def matches(self, job_id: str) -> bool:
-        """Return whether a node with this `--job` or `--rdzv-id` belongs to the job. Without either, any node does."""
+        """Return whether a node with this `--job` or `--rdzv-id` belongs to the job.
+
+        Without either, any node does.
+        """
         return job_id in ("", self.job) or _hash_id(job_id) == self.id_hash
 
 
@@ -84,20 +91,30 @@ def locate(
     home: Home,
     host: str,
 ) -> RendezvousRole:
-    """Determine whether this node hosts the rendezvous. If it does not, wait until the host has started the broker.
+    """Determine whether this node hosts the rendezvous.
 
-    ``job_id``, ``secret`` and ``host`` are empty unless the user has specified them. The host calls ``choose_name``,
-    which returns the name of the job and whether it resumes.
+    If it does not, wait until the host has started the broker.
+
+    ``job_id``, ``secret`` and ``host`` are empty unless the user has specified them. The host calls
+    ``choose_name``, which returns the name of the job and whether it resumes.
     """
     if home.secure.exists():
         raise UsageError(
-            f"this cluster is secured, so the rendezvous at {rendezvous} cannot use a shared secret",
-            hint="start the broker with `reknit up --host ADDRESS`, and add --nats KEY_FILE --job NAME on every node",
+            f"this cluster is secured, so the rendezvous at {rendezvous} cannot use a shared "
+            "secret",
+            hint=(
+                "start the broker with `reknit up --host ADDRESS`, and add --nats KEY_FILE --job "
+                "NAME on every node"
+            ),
         )
     if not secret and not is_loopback(rendezvous.host):
         raise UsageError(
-            f"nodes that use the rendezvous at {rendezvous} need a shared secret, but REKNIT_SECRET is not set",
-            hint="generate a value once with `openssl rand -hex 32`, then `export REKNIT_SECRET=<value>` on every node",
+            f"nodes that use the rendezvous at {rendezvous} need a shared secret, but "
+            "REKNIT_SECRET is not set",
+            hint=(
+                "generate a value once with `openssl rand -hex 32`, then `export "
+                "REKNIT_SECRET=<value>` on every node"
+            ),
         )
     if rendezvous.host == "localhost":
         rendezvous = dataclasses.replace(rendezvous, host=loopback())
@@ -113,7 +130,14 @@ def locate(
     # Launchers with different state directories or network namespaces can share a host name.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
     return RendezvousRole(
-        rendezvous, job, secret or _user_secret(), may_host, address, f"{node_name()[:44]}-{tag}", job_id, resumes
+        rendezvous,
+        job,
+        secret or _user_secret(),
+        may_host,
+        address,
+        f"{node_name()[:44]}-{tag}",
+        job_id,
+        resumes,
     )
 
 
@@ -122,10 +146,13 @@ def derive(secret: str, job: str, purpose: str) -> str:
     return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
 
 
-def derive_credentials(secret: str, job: str, job_id: str = "", *, resumes: bool = False) -> Credentials:
+def derive_credentials(
+    secret: str, job: str, job_id: str = "", *, resumes: bool = False
+) -> Credentials:
     """Derive the broker's credentials from the shared secret."""
     return Credentials(
-        # The random part lets a launcher tell its own broker from one that another launcher started at the same time.
+        # The random part lets a launcher tell its own broker from one that another launcher started
+        # at the same time.
         server_name=f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{resumes:d}-{job}",
         user="reknit",
         password=derive(secret, job, "broker"),
@@ -137,7 +164,9 @@ def derive_credentials(secret: str, job: str, job_id: str = "", *, resumes: bool
 async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
     at = meeting.rendezvous
-    credentials = derive_credentials(meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes)
+    credentials = derive_credentials(
+        meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes
+    )
     endpoint = Endpoint(
         url=f"nats://{at}",
         user=credentials.user,
@@ -145,15 +174,17 @@ async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> 
         system_user=credentials.system_user,
         system_password=credentials.system_password,
     )
-    # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the host itself.
+    # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the
+    # host itself.
     everywhere = "::" if ":" in meeting.address else "0.0.0.0"  # noqa: S104
     interface = at.host if is_loopback(at.host) else everywhere
     plane.configure(endpoint, interface, at.port, credentials)
     if meeting.may_host:
         await _start_broker(meeting, plane)
     if not plane.ours and (greeting := await _read_greeting(at)) is not None:
-        # This node has a store with the same password if it has lost the race for the port, or hosted an earlier run.
-        # The server name keeps commands such as `reknit status` from reading that store.
+        # This node has a store with the same password if it has lost the race for the port, or
+        # hosted an earlier run. The server name keeps commands such as `reknit status` from reading
+        # that store.
         endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
         plane.configure(endpoint, interface, at.port, credentials)
     try:
@@ -167,7 +198,8 @@ async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> 
 
 async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
     """Start the broker, or return once another launcher on this host has started it for the same job."""
-    at, deadline = meeting.rendezvous, time.monotonic() + _LOCAL_TIMEOUT
+    at = meeting.rendezvous
+    deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
         while not plane.own("run"):
             if await _is_served(meeting):
@@ -193,14 +225,17 @@ async def _is_served(meeting: RendezvousRole) -> bool:
 
 async def _wait_for_broker(at: Rendezvous, job_id: str) -> _Greeting:
     """Wait for the broker of ``job_id``, or of any job if ``job_id`` is empty."""
-    deadline, reported = time.monotonic() + at.timeout, None
+    deadline = time.monotonic() + at.timeout
+    reported = None
     while not (found := await _read_greeting(at)) or not found.matches(job_id):
         state = f"it serves job {found.job!r}, not {job_id!r}" if found else "it is not running yet"
         if time.monotonic() > deadline:
             raise RendezvousTimeout(
                 f"timed out after {at.timeout:g} s waiting for the broker at {at}: {state}",
-                hint=f"run the same command on {at.host}. If that machine does not recognize the address as its own, "
-                "add --rdzv-conf is_host=1 there",
+                hint=(
+                    f"run the same command on {at.host}. If that machine does not recognize the "
+                    "address as its own, add --rdzv-conf is_host=1 there"
+                ),
             )
         if state != reported:
             output.note(f"waiting for the broker at {at}: {state}")
@@ -220,14 +255,21 @@ async def _read_greeting(at: Rendezvous) -> _Greeting | None:
                 writer.close()
     except (OSError, ValueError):
         return None
-    return _Greeting(match[1].decode(), match[2].decode(), match[3] == b"1", match[4].decode()) if match else None
+    return (
+        _Greeting(match[1].decode(), match[2].decode(), match[3] == b"1", match[4].decode())
+        if match
+        else None
+    )
 
 
 def _own_address(at: Rendezvous) -> str:
     address = route_to(f"nats://{join(at.host, at.port)}")
     if is_loopback(address) and not is_loopback(at.host):
         address = external_address()
-        output.note(f"{at.host} has no external address on this host; using {address} (override with --local-addr)")
+        output.note(
+            f"{at.host} has no external address on this host; using {address} (override with "
+            "--local-addr)"
+        )
     return address
 
 
@@ -238,7 +280,8 @@ def _user_secret() -> str:
     status = directory.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise UsageError(
-            f"cannot store a secret in {directory}, because the directory is not private to this user",
+            f"cannot store a secret in {directory}, because the directory is not private to this "
+            "user",
             hint="set REKNIT_SECRET to the same value for every node",
         )
     return stored_secret(directory / "secret")

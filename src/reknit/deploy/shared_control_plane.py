@@ -27,7 +27,8 @@ from .control_plane import DASHBOARD_PORT_FILE, SERVICES, ControlPlane, read_das
 from .local_addresses import check_host
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
-_HEARTBEAT_WINDOW = 1.0  # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
+# Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
+_HEARTBEAT_WINDOW = 1.0
 PID_FILE = "up.json"
 
 
@@ -56,7 +57,9 @@ def start(settings: Settings, *, foreground: bool) -> int:
     directory.make()
     if directory.controlled:
         endpoint = directory.endpoint()
-        output.note(f"`reknit up` is already running: {endpoint.url if endpoint else directory.holder()}")
+        output.note(
+            f"`reknit up` is already running: {endpoint.url if endpoint else directory.holder()}"
+        )
         return 0
     if warning := environment.configuration_warning(os.environ):
         output.note(warning)
@@ -88,7 +91,8 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
         if found is not None and found.supervisor.pid == process.pid:
             endpoint = directory.endpoint()
             output.note(
-                f"started the broker at {endpoint.url if endpoint else '?'} and the services {', '.join(SERVICES)}"
+                f"started the broker at {endpoint.url if endpoint else '?'} and the services "
+                f"{', '.join(SERVICES)}"
             )
             dashboard, available = read_dashboard_message(directory, endpoint)
             if dashboard:
@@ -103,15 +107,20 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
             )
         time.sleep(0.05)
     os.killpg(process.pid, signal.SIGTERM)
-    raise ControlPlaneUnreachable(f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}")
+    raise ControlPlaneUnreachable(
+        f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}"
+    )
 
 
 class _Supervisor:
     """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM."""
 
-    def __init__(self, directory: ControlDirectory, host: str, control_settings: ControlSettings) -> None:
+    def __init__(
+        self, directory: ControlDirectory, host: str, control_settings: ControlSettings
+    ) -> None:
         self._directory = directory
-        self._host, self._port = host, control_settings.port
+        self._host = host
+        self._port = control_settings.port
         self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
         self._plane = ControlPlane(
             directory,
@@ -129,13 +138,16 @@ class _Supervisor:
         bus = None
         try:
             if not self._plane.own("up", host=self._host, port=self._port):
-                raise UsageError(f"another process already runs the broker: {self._directory.holder()}")
+                raise UsageError(
+                    f"another process already runs the broker: {self._directory.holder()}"
+                )
             bus = await Bus.connect(self._plane.endpoint, source="up")
             await self._plane.serve()
             missing = await self._ready(bus)
             if missing and not self._stop.is_set():
                 raise ControlPlaneUnreachable(
-                    f"these services did not respond: {', '.join(missing)}", hint=f"logs: {self._directory.logs}"
+                    f"these services did not respond: {', '.join(missing)}",
+                    hint=f"logs: {self._directory.logs}",
                 )
             self._up = True
             self._record_processes()
@@ -179,7 +191,8 @@ class _Supervisor:
 
     def _record_processes(self) -> None:
         file = UpFile(
-            supervisor=ProcessId.of(os.getpid(), "up"), children=(*self._plane.marks, *self._supervisor.marks)
+            supervisor=ProcessId.of(os.getpid(), "up"),
+            children=(*self._plane.marks, *self._supervisor.marks),
         )
         state_files.writer.submit(lambda: self._write_pid_file(file))
 
@@ -208,7 +221,10 @@ def stop(home: Home, within: float, *, force: bool) -> int:
         _clean(directory)
         own = [job.name for job in home.jobs() if job.controlled]
         more = (
-            f" (jobs with their own broker: {', '.join(own)}; stop them with `reknit stop --job NAME`)" if own else ""
+            f" (jobs with their own broker: {', '.join(own)}; stop them with `reknit stop --job "
+            "NAME`)"
+            if own
+            else ""
         )
         output.note(f"nothing to stop: `reknit up` is not running on this machine{more}")
         return 0
@@ -216,12 +232,15 @@ def stop(home: Home, within: float, *, force: bool) -> int:
     if using and not force:
         raise UsageError(
             f"this broker is still used by {', '.join(using)}",
-            hint="stop each job with `reknit stop --job NAME`, or add --force to let the jobs train without a broker",
+            hint=(
+                "stop each job with `reknit stop --job NAME`, or add --force to let the jobs "
+                "train without a broker"
+            ),
         )
     if using:
         output.warn(
-            f"this broker is still used by {', '.join(using)}: training continues, but the membership cannot "
-            "change until `reknit up` runs again"
+            f"this broker is still used by {', '.join(using)}: training continues, but the "
+            "membership cannot change until `reknit up` runs again"
         )
     marks = [] if found is None else [found.supervisor, *found.children]
     holder = _holder(directory)
@@ -241,7 +260,8 @@ def _running_jobs(home: Home) -> list[str]:
     if (endpoint := home.up.endpoint()) is not None:
         try:
             jobs |= asyncio.run(_jobs_with_heartbeats(endpoint))
-        except ReknitError as error:  # It must remain possible to stop a broker that does not respond.
+        except ReknitError as error:
+            # It must remain possible to stop a broker that does not respond.
             output.warn(f"failed to check for jobs on other machines: {error}")
     return sorted(jobs)
 
@@ -250,7 +270,8 @@ async def _jobs_with_heartbeats(endpoint: Endpoint) -> set[str]:
     jobs: set[str] = set()
 
     def on_heartbeat(job: str, heartbeat: AnyHeartbeat) -> None:
-        if not isinstance(heartbeat, ServerHeartbeat):  # Reduction servers can outlive the job's nodes.
+        # Reduction servers can outlive the job's nodes.
+        if not isinstance(heartbeat, ServerHeartbeat):
             jobs.add(job)
 
     bus = await Bus.connect(endpoint, source="down", timeout=2.0)
@@ -278,8 +299,8 @@ def _holder(directory: ControlDirectory) -> ProcessId | None:
 def _terminate(marks: list[ProcessId], within: float) -> list[ProcessId]:
     """Stop the processes of `reknit up`, and return those that could not be killed.
 
-    The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds, all remaining
-    processes receive SIGKILL.
+    The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds,
+    all remaining processes receive SIGKILL.
     """
     for mark in marks[:1]:
         _signal(mark, signal.SIGTERM)

@@ -1,13 +1,15 @@
 """Schemas of all events and heartbeats, as msgspec structs.
 
-Publish an event with `Bus.publish(job, event)`. Subscribers receive an instance of the same class. The NATS subject is
-derived from the event type by `subject_of`, and each event category (*area*) has its own closed union in `AREAS`.
+Publish an event with `Bus.publish(job, event)`. Subscribers receive an instance of the same class.
+The NATS subject is derived from the event type by `subject_of`, and each event category (*area*)
+has its own closed union in `AREAS`.
 
-The types in `STABLE_EVENTS` are a public interface (docs/reference/events.md). All other events and the heartbeats are
-internal and may change in any release.
+The types in `STABLE_EVENTS` are a public interface (docs/reference/events.md). All other events and
+the heartbeats are internal and may change in any release.
 
-Durations are in seconds, measured on the publisher's monotonic clock. The wall-clock time of publication is in the
-CloudEvents header `ce-time`. That header is only displayed, and no decision depends on it.
+Durations are in seconds, measured on the publisher's monotonic clock. The wall-clock time of
+publication is in the CloudEvents header `ce-time`. That header is only displayed, and no decision
+depends on it.
 """
 
 from __future__ import annotations
@@ -101,7 +103,15 @@ from .lease import (
     Spans,
     Taken,
 )
-from .node import AgentJoined, AgentLeft, NodePrepared, NodeQuarantined, NodeReady, NodeResizing, NodeUnhealthy
+from .node import (
+    AgentJoined,
+    AgentLeft,
+    NodePrepared,
+    NodeQuarantined,
+    NodeReady,
+    NodeResizing,
+    NodeUnhealthy,
+)
 from .numerics import (
     FaultKind,
     FaultOutcome,
@@ -144,8 +154,8 @@ STABLE_EVENTS: tuple[type[Event], ...] = (
 )
 """The events that external subscribers may rely on.
 
-Their tags never change, their fields are never removed, renamed or given another type, and a new field has a default.
-tests/unit/events/test_wire_format.py checks this against stored bytes.
+Their tags never change, their fields are never removed, renamed or given another type, and a new
+field has a default. tests/unit/events/test_wire_format.py checks this against stored bytes.
 """
 
 

@@ -8,15 +8,20 @@ from .common import Event
 
 
 class Alert(Event, frozen=True, tag="monitor.alert"):
-    """Reports that the monitor service raised or cleared an alert. Each incident is raised and cleared once."""
+    """Reports that the monitor service raised or cleared an alert.
+
+    Each incident is raised and cleared once.
+    """
 
     alert: str  # Stable name of the alert rule, such as `worker-lost`.
     subject: str  # Name of the worker, node, job or step that the alert concerns.
-    state: Literal["raised", "cleared"]  # Whether the incident started (`raised`) or ended (`cleared`).
+    # Whether the incident started (`raised`) or ended (`cleared`).
+    state: Literal["raised", "cleared"]
     severity: Literal["info", "warning", "critical"]  # How urgently the incident needs attention.
     reason: str  # Human-readable description of the condition.
     suggestion: str = ""  # Recommended action for the user, or empty if there is none.
-    number: int = 0  # Incident counter per alert and subject. The raise and the clear of an incident share it.
+    # Incident counter per alert and subject. The raise and the clear of an incident share it.
+    number: int = 0
     remedy: Literal["", "replace", "drain", "scale"] = ""
     """The automatic remediation that would help, or empty if there is none.
 
@@ -24,7 +29,8 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     """
     target: str = ""  # The worker or node to remediate. For `scale`, the desired number of workers.
     details: str = ""  # Further lines, such as a Python stack.
-    variant: str = ""  # The form or stage of the condition. See `reknit.job.status.alerts.AlertType`.
+    # The form or stage of the condition. See `reknit.job.status.alerts.AlertType`.
+    variant: str = ""
 
     @property
     def incident(self) -> str:
@@ -35,12 +41,15 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
 class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
     """Notifications for matching alerts are suppressed for a period.
 
-    The alerts are still raised and cleared. A later silence for the same alerts replaces an earlier one.
+    The alerts are still raised and cleared. A later silence for the same alerts replaces an earlier
+    one.
     """
 
     alert: str  # Name of the alert to silence, or `all` for every alert.
-    until: float  # End of the silence, as Unix time on the broker's clock. A past time removes the silence.
-    subject: str = ""  # Limits the silence to this worker, node (with its workers) or job. Empty matches all.
+    # End of the silence, as Unix time on the broker's clock. A past time removes the silence.
+    until: float
+    # Limits the silence to this worker, node (with its workers) or job. Empty matches all.
+    subject: str = ""
     seconds: float = 0.0  # Total duration of the silence.
     reason: str = ""
 
@@ -48,7 +57,8 @@ class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
 class NodesRequested(Event, frozen=True, tag="monitor.nodes"):
     """Reports that the autoscaler requested a new total number of nodes, for example from Slurm or Kubernetes.
 
-    The event is appended with compare-and-set, so only one of several monitor instances makes the request.
+    The event is appended with compare-and-set, so only one of several monitor instances makes the
+    request.
     """
 
     run: str

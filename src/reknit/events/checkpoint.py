@@ -32,7 +32,8 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
-    unshared: bool = False  # Ring mode: the nodes do not share the directory, and the run has no earlier checkpoint.
+    # Ring mode: the nodes do not share the directory, and the run has no earlier checkpoint.
+    unshared: bool = False
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
@@ -47,11 +48,16 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
     worker: str
     generation: int
     chain: int = 0
-    skipped: tuple[str, ...] = ()  # Newer checkpoints that failed verification, each with the reason.
+    # Newer checkpoints that failed verification, each with the reason.
+    skipped: tuple[str, ...] = ()
     counted: int = -1
-    """The checkpoint's original step count if it was written with a different batch size, and -1 otherwise."""
-    memory: bool = False  # True if the state came from a worker's or node's memory instead of a checkpoint.
-    verified_steps: int = 0  # The number of steps, from step 0 on, whose sample use the checkpoint records as verified.
+    """The checkpoint's original step count if it was written with a different batch size, and -1
+    otherwise.
+    """
+    # True if the state came from a worker's or node's memory instead of a checkpoint.
+    memory: bool = False
+    # The number of steps, from step 0 on, whose sample use the checkpoint records as verified.
+    verified_steps: int = 0
 
 
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):

@@ -8,13 +8,20 @@ import msgspec
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_defaults=False):
-    """Base class of all events in the event log. The tag `<area>.<name>` is the suffix of the NATS subject."""
+    """Base class of all events in the event log.
+
+    The tag `<area>.<name>` is the suffix of the NATS subject.
+    """
 
 
 Mode: TypeAlias = Literal["restart", "ring"]
-"""How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the others (`ring`)."""
+"""How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the
+others (`ring`).
+"""
 ReductionMethod: TypeAlias = Literal["auto", "ring", "servers"]
-"""Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is faster (`auto`)."""
+"""Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is
+faster (`auto`).
+"""
 GradientDtype: TypeAlias = Literal["fp32", "bf16"]
 """The precision in which gradients of at most 32 bits are sent and added."""
 
@@ -31,7 +38,8 @@ class Content(Part, frozen=True):
     """A fingerprint of a worker's dataset, used to check that all workers train on the same data."""
 
     samples: dict[str, int] = {}  # Maps a few sample indices to the digests of those samples.
-    sums: dict[str, tuple[int, ...]] = {}  # Maps a sample count to checksums over that many samples.
+    # Maps a sample count to checksums over that many samples.
+    sums: dict[str, tuple[int, ...]] = {}
 
 
 Order = Literal["shuffled", "in order", "drawn", "draws", "stream"]
@@ -56,27 +64,38 @@ class Terms(Part, frozen=True):
     samples: int
     epochs: int
     seed: int
-    parameters: tuple[str, ...] = ()  # `name dtype shape` of each tracked tensor, in reduction order.
+    # `name dtype shape` of each tracked tensor, in reduction order.
+    parameters: tuple[str, ...] = ()
     numerics: dict[str, str] = {}
-    """The settings that affect numerical results: torch version, intra-op threads, CPU instruction set and flags."""
+    """The settings that affect numerical results: torch version, intra-op threads, CPU instruction
+    set and flags.
+    """
     deterministic_kernels: bool = True
-    """False if the model is on an accelerator without deterministic algorithms. The hardware may then differ."""
+    """False if the model is on an accelerator without deterministic algorithms.
+
+    The hardware may then differ.
+    """
     verify: bool = False  # Whether the workers compare their weights at every step.
     transport: str = "tcp"  # Name of the all-reduce transport.
     content: Content = Content()  # Fingerprint of the dataset.
-    code: dict[str, str] = {}  # Maps the user's source files to their digests. The script comes first.
+    # Maps the user's source files to their digests. The script comes first.
+    code: dict[str, str] = {}
     order: Order = "shuffled"
     left_out: int = 0  # Number of samples dropped from each epoch by the loader's `drop_last`.
-    batches: int = 0  # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    batches: int = 0
     most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
-    drawn: int = 0  # Digest of the sample order that the script's sampler draws for the first epoch.
-    block_size: int = 1  # Number of micro-batches per block of the gradient sum, which determines its rounding.
+    # Digest of the sample order that the script's sampler draws for the first epoch.
+    drawn: int = 0
+    # Number of micro-batches per block of the gradient sum, which determines its rounding.
+    block_size: int = 1
     gradient_dtype: GradientDtype = "fp32"
     accumulate: dict[int, int] = {}
     """The gradient accumulation schedule, or empty if gradients are not accumulated.
 
-    Each key is a training step, and its value is the number of steps per optimizer update from then on. The key -1
-    holds the upper limit for adaptive accumulation, which is based on the gradient noise.
+    Each key is a training step, and its value is the number of steps per optimizer update from then
+    on. The key -1 holds the upper limit for adaptive accumulation, which is based on the gradient
+    noise.
     """
 
 
@@ -85,15 +104,20 @@ Layout = tuple[tuple[str, int], ...]
 
 
 class Member(Part, frozen=True, gc=False):
-    """A worker that takes part in a job. Its index in `WorldChanged.members` is its position in the all-reduce ring."""
+    """A worker that takes part in a job.
+
+    Its index in `WorldChanged.members` is its position in the all-reduce ring.
+    """
 
     worker: str  # Worker ID, such as `node-0`.
-    incarnation: int  # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    incarnation: int
     node: str  # Name of the worker's node.
     pid: int  # Process ID of the worker on its node.
     address: str  # `host:port` at which the worker accepts ring connections.
     role: Literal["active", "spare"] = "active"
-    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date as a standby (`spare`).
+    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date as a
+    standby (`spare`).
 
     The role does not indicate whether the worker is still syncing its state.
     """
@@ -104,8 +128,10 @@ class RankError(Part, frozen=True):
 
     summary: str  # The exception's type and the first line of its message.
     traceback: str
-    origin: str  # The exception's type and the file and line that raised it. Identifies a repeated failure.
-    communication: bool = False  # Raised by torch.distributed, so probably caused by another rank's failure.
+    # The exception's type and the file and line that raised it. Identifies a repeated failure.
+    origin: str
+    # Raised by torch.distributed, so probably caused by another rank's failure.
+    communication: bool = False
     fatal: bool = False  # A restart cannot help, for example because the user quit the debugger.
 
 
@@ -121,8 +147,10 @@ class ListedHost(Part, frozen=True):
     """An entry in the `--discover` host list, which specifies the hosts that should take part in the job."""
 
     host: str  # Host name as it appears in the host list.
-    slots: int = 0  # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
-    addresses: tuple[str, ...] = ()  # Addresses of the host, resolved on the node that read the list. May be empty.
+    # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
+    slots: int = 0
+    # Addresses of the host, resolved on the node that read the list. May be empty.
+    addresses: tuple[str, ...] = ()
 
 
 class SlotNotFinite(Part, frozen=True):
@@ -139,7 +167,8 @@ class Scores(Part, frozen=True):
     names: tuple[str, ...]
     numbers: tuple[int, ...]  # Indices of the micro-batches.
     sums: tuple[float, ...]  # Flattened array of shape `(len(numbers), len(names))`.
-    weights: tuple[float, ...]  # Same shape as `sums`. A metric's mean is its total sum over its total weight.
+    # Same shape as `sums`. A metric's mean is its total sum over its total weight.
+    weights: tuple[float, ...]
 
 
 _Conclusive: TypeAlias = Literal["exit", "dying", "refused", "verification", "leave", "join"]

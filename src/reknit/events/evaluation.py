@@ -6,10 +6,14 @@ from .common import Event, Scores
 
 
 class EvaluationPart(Event, frozen=True, tag="evaluation.part"):
-    """A worker has evaluated some micro-batches. If two workers report the same one, the first report is used."""
+    """A worker has evaluated some micro-batches.
+
+    If two workers report the same one, the first report is used.
+    """
 
     run: str
-    evaluation: str  # ID derived from the step, the rolling hash, the evaluation's name and its data.
+    # ID derived from the step, the rolling hash, the evaluation's name and its data.
+    evaluation: str
     step: int  # Number of committed steps in the evaluated state.
     worker: str
     generation: int

@@ -10,19 +10,21 @@ from .common import Heartbeat, Part
 
 INTERVAL = 0.25  # Seconds between two heartbeats.
 RESTART_MODE_INTERVAL = 0.5
-"""Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than two seconds."""
+"""Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than
+two seconds.
+"""
 
 
 def heartbeat_stride(members: int) -> int:
     """Return the factor by which workers lengthen their heartbeat interval in a job with `members` workers.
 
-    Every service receives every heartbeat, so its CPU load grows with the number of workers. Large jobs
-    therefore send fewer heartbeats, at most 1,000 per second for up to 1,000 workers. This does not delay most failure
-    detection, because agents and ring neighbors report a crash sooner.
+    Every service receives every heartbeat, so its CPU load grows with the number of workers. Large
+    jobs therefore send fewer heartbeats, at most 1,000 per second for up to 1,000 workers. This
+    does not delay most failure detection, because agents and ring neighbors report a crash sooner.
 
     Args:
-        members: Number of workers in the job. 0 means that the worker has not been admitted yet and selects the lowest
-            rate, because the job may be large.
+        members: Number of workers in the job. 0 means that the worker has not been admitted yet and
+            selects the lowest rate, because the job may be large.
     """
     if members == 0 or members > 500:
         return 4
@@ -33,7 +35,8 @@ class Stall(Part, frozen=True):
     """The state of a rank that has not started or completed a collective for some time (restart mode)."""
 
     seconds: float  # Time since the last collective started or completed.
-    collective: str = ""  # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
+    # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
+    collective: str = ""
     shapes: str = ""  # Input shapes of that collective.
     initializing: bool = False  # The rank waits in `init_process_group`.
     stack: str = ""  # Python stack of the main thread.
@@ -42,11 +45,14 @@ class Stall(Part, frozen=True):
     )
     first_step: bool = False  # The rank has not completed a step in that loop yet.
     group: str | None = None  # The name of the collective's process group, if it is known.
-    members: tuple[int, ...] | None = None  # The ranks of that group. None means that any rank may belong to it.
+    # The ranks of that group. None means that any rank may belong to it.
+    members: tuple[int, ...] | None = None
     sequence: int | None = None  # The number of the collective within that group.
     timed_out: bool = False  # The collective has reached the timeout of its process group.
-    connecting: bool = False  # The collective is not enqueued yet, because NCCL is creating its communicator.
-    open_ended: bool = False  # The rank waits in a call such as `recv`, which may take any time in a healthy job.
+    # The collective is not enqueued yet, because NCCL is creating its communicator.
+    connecting: bool = False
+    # The rank waits in a call such as `recv`, which may take any time in a healthy job.
+    open_ended: bool = False
     starting: bool = False  # The script has not called `init_process_group` yet.
 
 
@@ -66,7 +72,8 @@ class Waits(Part, frozen=True):
     """A rank's recent time in collectives, from which the monitor detects stragglers (restart mode)."""
 
     windows: tuple[WaitWindow, ...]  # The latest `WAIT_WINDOWS` windows, oldest first.
-    stack: str = ""  # The most frequent Python stack outside collectives. Agents omit it for most ranks.
+    # The most frequent Python stack outside collectives. Agents omit it for most ranks.
+    stack: str = ""
 
 
 class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
@@ -77,9 +84,9 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     generation: int
     step: int  # The step in progress.
     committed: int  # Number of committed steps.
-    phase: Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"] = (
-        "starting"
-    )
+    phase: Literal[
+        "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
+    ] = "starting"
     """The worker's current activity.
 
     * `compute`: computing a micro-batch.
@@ -95,7 +102,8 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     samples: int = 0  # Total number of samples in committed steps.
     rate: float = 0.0  # Recent throughput of the whole job, in samples per second.
     step_seconds: float = 0.0
-    compute_seconds: float = 0.0  # Recent mean compute time per micro-batch, used to detect stragglers.
+    # Recent mean compute time per micro-batch, used to detect stragglers.
+    compute_seconds: float = 0.0
     slots: int = 0  # Number of micro-batches per step that are assigned to this worker.
     loss: float | None = None
     loss_finite: bool = True
@@ -106,9 +114,12 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     cpu_seconds: float = 0.0  # CPU time that the process has used since it started.
     stall: Stall | None = None
     waits: Waits | None = None
-    saving_seconds: float = 0.0  # Restart mode: the total time for which saving has blocked this process.
-    replication_error: str | None = None  # Restart mode: why the rank's latest snapshot has no replica.
-    store_error: str = ""  # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
+    # Restart mode: the total time for which saving has blocked this process.
+    saving_seconds: float = 0.0
+    # Restart mode: why the rank's latest snapshot has no replica.
+    replication_error: str | None = None
+    # Ring mode: the latest error of the object store while the worker waits for a checkpoint.
+    store_error: str = ""
 
 
 MAX_METRICS = 64
@@ -119,7 +130,8 @@ class LoggedValue(Part, frozen=True):
     """A value that a script has passed to `reknit.log`."""
 
     value: float
-    step: int | None = None  # The number of steps that had been completed at the call, if it is known.
+    # The number of steps that had been completed at the call, if it is known.
+    step: int | None = None
 
 
 def merge_metrics(sources: Iterable[Mapping[str, LoggedValue]]) -> dict[str, LoggedValue]:
@@ -132,7 +144,10 @@ def merge_metrics(sources: Iterable[Mapping[str, LoggedValue]]) -> dict[str, Log
 
 
 class NodeProgress(Part, frozen=True):
-    """The progress of a node's lowest rank, and the metrics of all its ranks (restart mode). None means unknown."""
+    """The progress of a node's lowest rank, and the metrics of all its ranks (restart mode).
+
+    None means unknown.
+    """
 
     step: int | None = None  # The number of steps that `reknit.State` has counted.
     step_seconds: float | None = None  # The recent mean duration of a step.
@@ -149,29 +164,38 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     """The heartbeat of a node's agent, with the node's health and resource usage."""
 
     node: str
-    workers: dict[str, str] = {}  # Maps each worker to its kernel process state, such as `R` or `T`.
+    # Maps each worker to its kernel process state, such as `R` or `T`.
+    workers: dict[str, str] = {}
     load: float = 0.0
-    memory_free: int = 0  # Bytes available to the workers, given the machine, cgroup and configured limits.
+    # Bytes available to the workers, given the machine, cgroup and configured limits.
+    memory_free: int = 0
     disk_free: int = 0  # Free bytes on the disk that holds the logs, or 0 if unknown.
     state_directory_problem: str | None = None  # Why the node cannot write to its state directory.
     pressure: dict[str, float] = {}
     """Linux pressure stall information for `memory` and `io`.
 
-    Each value is the fraction (0 to 1) of the last ten seconds in which all tasks were stalled on that resource.
+    Each value is the fraction (0 to 1) of the last ten seconds in which all tasks were stalled on
+    that resource.
     """
     silent: tuple[str, ...] = ()  # Nodes that do not respond to this node's gossip probes.
-    isolated: bool = False  # Most probes fail, so the fault is probably local and the node reports no other nodes.
+    # Most probes fail, so the fault is probably local and the node reports no other nodes.
+    isolated: bool = False
     view: int = 0  # Digest of the set of nodes that this node considers alive.
     rtt: dict[str, float] = {}  # Round-trip time to each probed node, in milliseconds.
     rss: int = 0  # Resident memory of the agent process, in bytes.
     cpu_seconds: float = 0.0  # CPU time that the agent process has used.
-    copied: int = -1  # Step count of the latest state snapshot in the node's memory, or -1 if there is none.
+    # Step count of the latest state snapshot in the node's memory, or -1 if there is none.
+    copied: int = -1
     copied_bytes: int = 0  # Memory used by state snapshots.
     snapshot_parts: tuple[tuple[int, int], ...] = ()
-    """Restart mode: the generation and the number of each rank whose snapshot or replica the node holds."""
+    """Restart mode: the generation and the number of each rank whose snapshot or replica the node
+    holds.
+    """
     snapshot_address: str | None = None  # Restart mode: where the agent serves those parts.
-    bandwidth: dict[str, float] = {}  # Bytes per second from each other node, measured before training started.
-    ranks: tuple[WorkerHeartbeat, ...] = ()  # Restart mode: ranks have no broker connection, so the agent reports them.
+    # Bytes per second from each other node, measured before training started.
+    bandwidth: dict[str, float] = {}
+    # Restart mode: ranks have no broker connection, so the agent reports them.
+    ranks: tuple[WorkerHeartbeat, ...] = ()
     standbys: StandbyStatus = "off"
     progress: NodeProgress | None = None  # Restart mode, while ranks are running.
 
@@ -188,4 +212,5 @@ class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):
     received_bytes: int = 0
     sent_bytes: int = 0
     failed_rounds: int = 0
-    rejected: int = 0  # The number of connections that were closed because of an invalid or stale frame.
+    # The number of connections that were closed because of an invalid or stale frame.
+    rejected: int = 0

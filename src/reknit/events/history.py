@@ -1,4 +1,7 @@
-"""Events with which an operator restarts a run, rolls it back or skips steps. See docs/design/rollback.md."""
+"""Events with which an operator restarts a run, rolls it back or skips steps.
+
+See docs/design/rollback.md.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ _NO_STEPS = "none"
 class StepRanges(Part, frozen=True):
     """A set of steps. Steps count from 1."""
 
-    ranges: tuple[tuple[int, int], ...] = ()  # Inclusive, ascending, and neither overlapping nor adjacent.
+    # Inclusive, ascending, and neither overlapping nor adjacent.
+    ranges: tuple[tuple[int, int], ...] = ()
 
     @classmethod
     def of(cls, ranges: Iterable[tuple[int, int]]) -> StepRanges:
@@ -30,7 +34,10 @@ class StepRanges(Part, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> StepRanges:
-        """Parse a value of `--skip-steps`, such as `121,200-250` or `none`. Raise `ValueError` if it is invalid."""
+        """Parse a value of `--skip-steps`, such as `121,200-250` or `none`.
+
+        Raise `ValueError` if it is invalid.
+        """
         if text == _NO_STEPS:
             return cls()
         ranges = []
@@ -41,7 +48,9 @@ class StepRanges(Part, frozen=True):
             first = int(match[1])
             last = int(match[2] or first)
             if not 1 <= first <= last:
-                raise ValueError("expected steps that count from 1, and ranges that do not end before they start")
+                raise ValueError(
+                    "expected steps that count from 1, and ranges that do not end before they start"
+                )
             ranges.append((first, last))
         return cls.of(ranges)
 
@@ -55,16 +64,26 @@ class StepRanges(Part, frozen=True):
         return self.of(self.ranges + other.ranges)
 
     def __str__(self) -> str:
-        return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in self.ranges) or _NO_STEPS
+        return (
+            ",".join(
+                str(first) if first == last else f"{first}-{last}" for first, last in self.ranges
+            )
+            or _NO_STEPS
+        )
 
 
 class HistoryRequest(Part, frozen=True):
-    """An operator's request to roll back or to skip steps. The ranks apply it once, when they start."""
+    """An operator's request to roll back or to skip steps.
+
+    The ranks apply it once, when they start.
+    """
 
     id: str
     rollback_to: int | None = None  # The step of the checkpoint to return to.
-    skip_steps: StepRanges | None = None  # They are added to the skipped steps. An empty set clears those instead.
-    resume: str | None = None  # The value of `--resume` in the command, which only `reknit run` has.
+    # They are added to the skipped steps. An empty set clears those instead.
+    skip_steps: StepRanges | None = None
+    # The value of `--resume` in the command, which only `reknit run` has.
+    resume: str | None = None
 
     @property
     def is_from_submission(self) -> bool:
@@ -84,9 +103,12 @@ class History(Part, frozen=True):
 
     skipped_steps: StepRanges = StepRanges()
     rollback: RollbackPoint | None = None  # The latest rollback of this run.
-    pending: tuple[HistoryRequest, ...] = ()  # The requests that the ranks have neither applied nor refused.
-    may_be_stale: bool = False  # The event log was lost, so the checkpoint directory may record later changes.
-    rollback_steps: tuple[int, ...] = ()  # The steps to which any run of the lineage has rolled back.
+    # The requests that the ranks have neither applied nor refused.
+    pending: tuple[HistoryRequest, ...] = ()
+    # The event log was lost, so the checkpoint directory may record later changes.
+    may_be_stale: bool = False
+    # The steps to which any run of the lineage has rolled back.
+    rollback_steps: tuple[int, ...] = ()
 
     def abandons(self, generation: int) -> bool:
         """Return whether a rollback has abandoned the snapshots of one of this run's attempts."""

@@ -19,81 +19,126 @@ JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
 class Continuation(Part, frozen=True):
     """Describes a run that began in an earlier event log, which is lost."""
 
-    generation_base: int  # New generations are above this number, which the earlier log cannot reach.
-    checkpoint: CheckpointCommitted | None = None  # The latest checkpoint that the earlier log has announced.
-    first_term: int | None = None  # The term in which the run was first opened, even if its claim never succeeded.
+    # New generations are above this number, which the earlier log cannot reach.
+    generation_base: int
+    # The latest checkpoint that the earlier log has announced.
+    checkpoint: CheckpointCommitted | None = None
+    # The term in which the run was first opened, even if its claim never succeeded.
+    first_term: int | None = None
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
-    """Announces a new run of a job and its configuration. The job's previous run must have finished.
+    """Announces a new run of a job and its configuration.
 
-    Fields are filled automatically from the settings of the same name in `JobSettings` and `CheckpointSettings`.
+    The job's previous run must have finished.
+
+    Fields are filled automatically from the settings of the same name in `JobSettings` and
+    `CheckpointSettings`.
     """
 
     run: str  # Unique ID of this run of the job.
     script: str  # The script, module or program that the workers run.
     args: tuple[str, ...] = ()  # Command-line arguments of the script.
     slots: int = 0  # Micro-batches per step. 0 uses the number that the script specifies.
-    block_size: int = 0  # Micro-batches per block of the gradient sum. 0 uses the value in the script.
-    seed: int = -1  # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
-    min_nodes: int = 1  # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
+    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
+    block_size: int = 0
+    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    seed: int = -1
+    # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
+    min_nodes: int = 1
     max_nodes: int = 1  # Maximum number of nodes that train at the same time.
-    node_counts: tuple[int, ...] = ()  # Restart mode: the permitted numbers of nodes. Empty permits the whole range.
-    nproc_per_node: int = 1  # Number of workers per node, as specified on the node that submitted the run.
-    spares: int = 0  # Ring mode: number of extra workers that hold the current state and replace failed workers.
+    # Restart mode: the permitted numbers of nodes. Empty permits the whole range.
+    node_counts: tuple[int, ...] = ()
+    # Number of workers per node, as specified on the node that submitted the run.
+    nproc_per_node: int = 1
+    # Ring mode: number of extra workers that hold the current state and replace failed workers.
+    spares: int = 0
     secret_check: str = ""
-    """An HMAC of the job name, keyed with the job's secret. It is used to reject nodes that have a different secret."""
+    """An HMAC of the job name, keyed with the job's secret.
+
+    It is used to reject nodes that have a different secret.
+    """
     checkpoint_dir: str = ""  # Directory or object store URL under which checkpoints are stored.
     checkpoint_every_steps: int = 0  # Steps between periodic checkpoints. 0 disables this schedule.
-    checkpoint_every_seconds: float = 0.0  # Seconds between periodic checkpoints. 0 disables this schedule.
+    # Seconds between periodic checkpoints. 0 disables this schedule.
+    checkpoint_every_seconds: float = 0.0
     checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
-    keep_every: float = 0.0  # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
-    keep_best: str = ""  # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
+    # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
+    keep_every: float = 0.0
+    # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
+    keep_best: str = ""
     mode: Mode = "ring"  # Whether the run uses restart mode or ring mode.
-    max_restarts: int = 100  # Maximum number of worker restarts after failures, across the whole job.
+    # Maximum number of worker restarts after failures, across the whole job.
+    max_restarts: int = 100
     stop_on_repeat: bool = True
-    """Fail the run if a failure persists. Restart mode then counts only failures without progress in between."""
-    stuck_after: float = 120.0  # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
+    """Fail the run if a failure persists.
+
+    Restart mode then counts only failures without progress in between.
+    """
+    # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
+    stuck_after: float = 120.0
     unresponsive_timeout: float = 60.0
-    """Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended, without a restart."""
-    join_timeout: float = JOIN_TIMEOUT  # Seconds for which the run waits for missing nodes; 0 means no limit.
-    hang_alert_after: float = 30.0  # Restart mode: seconds that ranks wait for one of them before an alert is raised.
+    """Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
+    without a restart.
+    """
+    # Seconds for which the run waits for missing nodes; 0 means no limit.
+    join_timeout: float = JOIN_TIMEOUT
+    # Restart mode: seconds that ranks wait for one of them before an alert is raised.
+    hang_alert_after: float = 30.0
     test_resume: bool = (
-        False  # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+        # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+        False
     )
     test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
-    on_resume_mismatch: Literal["alert", "stop"] = "alert"  # Restart mode: the response to a resume that differs.
-    on_numerical_fault: Literal["rollback", "alert"] = "rollback"  # Restart mode: the response to a suspect state.
-    allow_dataset_change: bool = False  # Restart mode: resume although the length of the dataset has changed.
-    require_hang_detection: bool = False  # Restart mode: fail the run if the ranks cannot detect hangs.
+    # Restart mode: the response to a resume that differs.
+    on_resume_mismatch: Literal["alert", "stop"] = "alert"
+    # Restart mode: the response to a suspect state.
+    on_numerical_fault: Literal["rollback", "alert"] = "rollback"
+    # Restart mode: resume although the length of the dataset has changed.
+    allow_dataset_change: bool = False
+    # Restart mode: fail the run if the ranks cannot detect hangs.
+    require_hang_detection: bool = False
     last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
-    grow_after: float = 4.0  # Restart mode: the seconds of training before growth, per second that resizes have cost.
-    resume: bool = False  # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
-    resume_run: str = ""  # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
-    resume_size: int | None = None  # The world size that saved the checkpoint from which the run resumes.
-    first_run: str = ""  # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
-    init_from: str = ""  # File or directory with the initial weights. Empty uses the script's own initialization.
+    # Restart mode: the seconds of training before growth, per second that resizes have cost.
+    grow_after: float = 4.0
+    # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
+    resume: bool = False
+    # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
+    resume_run: str = ""
+    # The world size that saved the checkpoint from which the run resumes.
+    resume_size: int | None = None
+    # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
+    first_run: str = ""
+    # File or directory with the initial weights. Empty uses the script's own initialization.
+    init_from: str = ""
     init_digest: str = ""  # Hexadecimal hash of the initial weights.
-    fresh: bool = False  # Whether the user asked to start from scratch and ignore existing checkpoints.
-    verify_weights: bool = False  # Whether all workers compare their weights before each step is committed.
+    # Whether the user asked to start from scratch and ignore existing checkpoints.
+    fresh: bool = False
+    # Whether all workers compare their weights before each step is committed.
+    verify_weights: bool = False
     transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`.
     reduction: ReductionMethod = "auto"  # Whether reduction servers add the gradients.
     gradient_dtype: GradientDtype = "fp32"  # The precision in which gradients are sent and added.
     numerics: Literal["strict", "relaxed"] = "strict"
     """How to treat a worker whose numerics differ from those of the other workers.
 
-    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible. With
-    nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
+    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible.
+    With nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
     """
     chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
     gossip: Literal["train", "off"] = "off"
     """Whether the agents run the gossip protocol. It is `off` for single-node jobs."""
     predict_failures: Literal["suggest", "act"] = "suggest"  # The response to a predicted failure.
-    autoscale: str = ""  # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
-    term: int | None = None  # The term in which the run may write the job's checkpoints, or None if it claims none.
-    continuation: Continuation | None = None  # Set if the run continues after the loss of its event log.
-    history: History = History()  # Restart mode: the rollbacks and skips with which the run starts. It is internal.
-    history_request: HistoryRequest | None = None  # The command's `--rollback-to` and `--skip-steps`. It is internal.
+    # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
+    autoscale: str = ""
+    # The term in which the run may write the job's checkpoints, or None if it claims none.
+    term: int | None = None
+    # Set if the run continues after the loss of its event log.
+    continuation: Continuation | None = None
+    # Restart mode: the rollbacks and skips with which the run starts. It is internal.
+    history: History = History()
+    # The command's `--rollback-to` and `--skip-steps`. It is internal.
+    history_request: HistoryRequest | None = None
 
     @property
     def generation_base(self) -> int:
@@ -136,7 +181,8 @@ class JobScaled(Event, frozen=True, tag="job.scaled"):
 
     workers: int
     reason: str = ""
-    alert: str = ""  # `Alert.incident` of the alert that caused the request, or empty if a user made it.
+    # `Alert.incident` of the alert that caused the request, or empty if a user made it.
+    alert: str = ""
 
 
 class DrainRequested(Event, frozen=True, tag="job.drain"):
@@ -144,9 +190,12 @@ class DrainRequested(Event, frozen=True, tag="job.drain"):
 
     target: str
     reason: str = ""
-    replace: bool = False  # Whether the worker stays until a replacement on its node has joined the ring.
-    alert: str = ""  # `Alert.incident` of the alert that caused the request, or empty if a user made it.
-    is_manual: bool = False  # Whether a user has requested the drain, as opposed to a preemption or a host list.
+    # Whether the worker stays until a replacement on its node has joined the ring.
+    replace: bool = False
+    # `Alert.incident` of the alert that caused the request, or empty if a user made it.
+    alert: str = ""
+    # Whether a user has requested the drain, as opposed to a preemption or a host list.
+    is_manual: bool = False
 
 
 class JobStopRequested(Event, frozen=True, tag="job.stop"):
@@ -154,27 +203,35 @@ class JobStopRequested(Event, frozen=True, tag="job.stop"):
 
     reason: str = ""
     at_once: bool = False
-    missing_nodes: bool = False  # Ring mode: the run has had too few nodes for `join_timeout` seconds, and will fail.
+    # Ring mode: the run has had too few nodes for `join_timeout` seconds, and will fail.
+    missing_nodes: bool = False
 
 
 class RunRequested(Event, frozen=True, tag="job.requested"):
     """A launcher's request to open a new run. It is void once any other run has been opened."""
 
     spec: JobSubmitted
-    after: int  # Sequence number of the latest `job.submitted` that the launcher has read, or 0 if there is none.
+    # Sequence number of the latest `job.submitted` that the launcher has read, or 0 if there is
+    # none.
+    after: int
 
 
 class RunRemembered(Event, frozen=True, tag="job.remembered"):
     """Everything that a launcher knows about its run. It registers this with each new event log."""
 
     spec: JobSubmitted
-    world: WorldChanged | None = None  # The latest membership. In restart mode, the latest one that started ranks.
+    # The latest membership. In restart mode, the latest one that started ranks.
+    world: WorldChanged | None = None
     checkpoint: CheckpointCommitted | None = None
-    requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()  # The latest of each type.
+    # The latest of each type.
+    requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()
 
 
 class JobExpired(Event, frozen=True, tag="job.expired"):
-    """Announces that all earlier events of a finished job are deleted. It has no effect while a run is open."""
+    """Announces that all earlier events of a finished job are deleted.
+
+    It has no effect while a run is open.
+    """
 
     run: str  # The job's last run.
 
@@ -198,11 +255,13 @@ class RunEndRequested(Event, frozen=True, tag="job.end"):
 class JobInexact(Event, frozen=True, tag="job.inexact"):
     """The run is no longer bitwise reproducible.
 
-    Either a worker with different numerics was admitted, or the script or its kernels are not deterministic.
+    Either a worker with different numerics was admitted, or the script or its kernels are not
+    deterministic.
     """
 
     run: str
-    worker: str  # The worker whose numerics differ. Empty if redundant computation has found the difference.
+    # The worker whose numerics differ. Empty if redundant computation has found the difference.
+    worker: str
     incarnation: int
     node: str
     difference: str  # Description of the first difference.
@@ -218,7 +277,9 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
     generation: int  # The generation of the attempt that repeated the steps.
     step: int  # The step after which the ranks resumed.
     verdict: ResumeVerdict
-    """A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed setup does."""
+    """A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed
+    setup does.
+    """
     detail: str  # What was compared, or the first difference and its likely causes.
     test: bool = False  # Whether `--test-resume` restarted the ranks on purpose.
     compared_steps: int = 0
@@ -231,8 +292,10 @@ Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
 class Workload(Part, frozen=True):
     """Describes the steps of an attempt, so that its speed can be compared with that at another world size."""
 
-    step_work: float  # The work of one step on all ranks, in a unit that does not depend on the world size.
-    remaining_steps: int | None = None  # The number of steps until the outermost loop ends, if it is known.
+    # The work of one step on all ranks, in a unit that does not depend on the world size.
+    step_work: float
+    # The number of steps until the outermost loop ends, if it is known.
+    remaining_steps: int | None = None
 
 
 class MilestoneReached(Event, frozen=True, tag="job.milestone"):
@@ -240,9 +303,11 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
 
     run: str
     generation: int  # The generation of the attempt.
-    milestone: Milestone  # The part that is complete. `repeated_steps` is omitted if there are none.
+    # The part that is complete. `repeated_steps` is omitted if there are none.
+    milestone: Milestone
     step: int  # The number of completed steps, once the state has been restored.
-    repeated_steps: int = 0  # With `restore`, the number of the following steps that an earlier attempt has completed.
+    # With `restore`, the number of the following steps that an earlier attempt has completed.
+    repeated_steps: int = 0
     saving_seconds: float = 0.0  # Seconds for which saving has blocked the rank in this attempt.
     workload: Workload | None = None  # Set from `first_step` on.
 
@@ -250,7 +315,8 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
 class LastStepReported(Event, frozen=True, tag="job.last_step"):
     """Reports how far a rank had trained when it exited in restart mode.
 
-    Ranks that stop after the same step share a message ID, so the broker stores only the first of their reports.
+    Ranks that stop after the same step share a message ID, so the broker stores only the first of
+    their reports.
     """
 
     run: str
@@ -274,14 +340,20 @@ class JobUnverified(Event, frozen=True, tag="job.unverified"):
 
 
 class ChaosRequested(Event, frozen=True, tag="job.chaos"):
-    """A request to inject a fault into a worker. It is ignored unless the job was started with `--allow-chaos`."""
+    """A request to inject a fault into a worker.
+
+    It is ignored unless the job was started with `--allow-chaos`.
+    """
 
     worker: str
     fault: Literal["flip-bit"]
     target: Literal["weights", "moments", "result"] = "weights"
-    """The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next all-reduce `result`."""
+    """The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next
+    all-reduce `result`.
+    """
     at_step: int = -1  # Earliest step at which to inject the fault. -1 means immediately.
-    bit: int = -1  # Index of the bit to flip, counted from the target's first byte. -1 lets the worker choose.
+    # Index of the bit to flip, counted from the target's first byte. -1 lets the worker choose.
+    bit: int = -1
 
 
 class JobFinished(Event, frozen=True, tag="job.finished"):
@@ -293,7 +365,11 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     step: int = 0  # Number of committed steps, or 0 if no steps were reported.
     state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
     root_worker: str = ""  # If the run failed, the worker on which the failure originated.
-    missing_nodes: bool = False  # Whether the run failed because it had too few nodes for `join_timeout` seconds.
-    unattributed: bool = False  # The ranks have failed, but the evidence identifies no `root_worker`.
-    withdrawn: bool = False  # The run never started, because another one has precedence. Its nodes submit again.
-    numerical_fault: NumericalFault | None = None  # Restart mode: the recurring fault that has failed the run.
+    # Whether the run failed because it had too few nodes for `join_timeout` seconds.
+    missing_nodes: bool = False
+    # The ranks have failed, but the evidence identifies no `root_worker`.
+    unattributed: bool = False
+    # The run never started, because another one has precedence. Its nodes submit again.
+    withdrawn: bool = False
+    # Restart mode: the recurring fault that has failed the run.
+    numerical_fault: NumericalFault | None = None

@@ -11,7 +11,8 @@ Spans = tuple[tuple[int, int], ...]
 class Taken(Part, frozen=True):
     """A group of work items (shards) assigned to a worker together, and a token that identifies the assignment."""
 
-    token: int  # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
+    # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
+    token: int
     shards: Spans
 
 
@@ -31,14 +32,16 @@ class Grant(Part, frozen=True):
     incarnation: int
     shards: Spans = ()  # The granted shards. Empty if no shards remain or the worker is rejected.
     refused: str = ""  # The reason if the worker is rejected.
-    failed: tuple[FailedShard, ...] = ()  # In the final grant, the first few shards that were marked failed.
+    # In the final grant, the first few shards that were marked failed.
+    failed: tuple[FailedShard, ...] = ()
     failed_count: int = 0  # In the final grant, the total number of shards that were marked failed.
 
 
 class LeaseGranted(Event, frozen=True, tag="lease.granted"):
     """Reports that work items (shards) of `reknit.lease` were assigned to workers.
 
-    The event is appended with compare-and-set, so a work item is never assigned to two workers at once.
+    The event is appended with compare-and-set, so a work item is never assigned to two workers at
+    once.
     """
 
     run: str
@@ -55,10 +58,12 @@ class ShardsReported(Event, frozen=True, tag="work.reported"):
     incarnation: int
     done: tuple[Taken, ...] = ()
     failed: tuple[FailedShard, ...] = ()
-    returned: tuple[Taken, ...] = ()  # Shards returned unstarted because the worker's current shard is slow.
+    # Shards returned unstarted because the worker's current shard is slow.
+    returned: tuple[Taken, ...] = ()
     results: int = 0  # Number of results published in `results.given` events since the last report.
     want: int = 0  # Maximum number of additional shards that the worker requests.
-    left: bool = False  # The worker has stopped working on this lease and releases its remaining shards.
+    # The worker has stopped working on this lease and releases its remaining shards.
+    left: bool = False
 
 
 class ShardsRequeued(Event, frozen=True, tag="work.requeued"):
@@ -80,7 +85,8 @@ class ShardResult(Part, frozen=True):
 class ResultsPublished(Event, frozen=True, tag="results.given"):
     """Contains the results that a worker produced for work items (shards) of `reknit.lease`.
 
-    A result is valid only after the shards service accepts the `work.reported` event that marks its work item as done.
+    A result is valid only after the shards service accepts the `work.reported` event that marks its
+    work item as done.
     """
 
     run: str

@@ -15,15 +15,23 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     host: str
     pid: int
     nproc: int
-    client_id: int = 0  # The agent's NATS client ID, used to match `$SYS` disconnect advisories to the node.
+    # The agent's NATS client ID, used to match `$SYS` disconnect advisories to the node.
+    client_id: int = 0
     labels: dict[str, str] = {}
-    """Topology labels such as rack and zone. Nodes with the same labels are placed next to each other in the ring."""
+    """Topology labels such as rack and zone.
+
+    Nodes with the same labels are placed next to each other in the ring.
+    """
     gossip: str = ""  # `host:port` of the agent's gossip socket, or empty if gossip is off.
-    identity: str = ""  # The scheduler's ID for the run that this node was started for, or empty if unknown.
-    capacity: int = 0  # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
-    again: bool = False  # Whether a running agent registers with a new event log, so that its workers still exist.
+    # The scheduler's ID for the run that this node was started for, or empty if unknown.
+    identity: str = ""
+    # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
+    capacity: int = 0
+    # Whether a running agent registers with a new event log, so that its workers still exist.
+    again: bool = False
     probe: str = ""  # `host:port` of the node's bandwidth probe, or empty if it has none.
-    liveness: str = ""  # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
+    # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
+    liveness: str = ""
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):
@@ -31,18 +39,24 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
 
     node: str
     run: str
-    members: tuple[Member, ...]  # In order of local rank. Each address is a port reserved for that process.
+    # In order of local rank. Each address is a port reserved for that process.
+    members: tuple[Member, ...]
     node_rank: int = -1  # The value of `--node-rank`, or -1 if it was not given.
-    depends_on_rank: bool = False  # Whether a resize needs new standbys, because a package may read the rank.
+    # Whether a resize needs new standbys, because a package may read the rank.
+    depends_on_rank: bool = False
     checked: int | None = None
     """The generation of the latest attempt that preceded the node's last successful health check.
 
-    It is 0 if there was no such attempt, -1 if no check has succeeded yet, and None without `--health-check`.
+    It is 0 if there was no such attempt, -1 if no check has succeeded yet, and None without
+    `--health-check`.
     """
 
 
 class NodeUnhealthy(Event, frozen=True, tag="node.unhealthy"):
-    """Reports that a node has failed its health check. The node is quarantined until its next `node.ready`."""
+    """Reports that a node has failed its health check.
+
+    The node is quarantined until its next `node.ready`.
+    """
 
     node: str
     run: str
@@ -74,25 +88,37 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
     node: str
     reason: str = ""
     arrival: int = 0
-    """If another process reports the agent's exit, the sequence number of its `node.joined` event; 0 for the latest."""
-    joined: int = 0  # Sequence number of the matching `node.joined` if the agent reports its own exit, or 0.
-    swept: bool = False  # Published by the agent's subreaper, which kills the node's remaining processes.
+    """If another process reports the agent's exit, the sequence number of its `node.joined` event;
+    0 for the latest.
+    """
+    # Sequence number of the matching `node.joined` if the agent reports its own exit, or 0.
+    joined: int = 0
+    # Published by the agent's subreaper, which kills the node's remaining processes.
+    swept: bool = False
     done: bool = False
-    """True if the run or the node's scripts have finished. False if the node was asked to leave or was lost."""
-    lost: bool = False  # Membership published this event because the agent and all its workers are unresponsive.
-    gave_up: bool = False  # The agent exited by itself, because its workers failed and it does not restart them.
+    """True if the run or the node's scripts have finished.
+
+    False if the node was asked to leave or was lost.
+    """
+    # Membership published this event because the agent and all its workers are unresponsive.
+    lost: bool = False
+    # The agent exited by itself, because its workers failed and it does not restart them.
+    gave_up: bool = False
 
 
 class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
     """Reports that a node is quarantined because it has repeatedly failed or rejoined the job.
 
-    New workers on the node are not admitted until the quarantine ends. Workers that are already in the job stay.
+    New workers on the node are not admitted until the quarantine ends. Workers that are already in
+    the job stay.
     """
 
     node: str
     run: str
     cause: Literal["flapping", "failing"]
-    """`flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail repeatedly."""
+    """`flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail
+    repeatedly.
+    """
     until: float  # End of the quarantine, as Unix time on the broker's clock.
     seconds: float = 0.0  # Total duration of the quarantine.
     count: int = 0  # Number of rejoins or failures that caused the quarantine.

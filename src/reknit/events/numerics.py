@@ -1,4 +1,7 @@
-"""The findings of the numerical checks of `reknit.State` in restart mode. See docs/design/rollback.md."""
+"""The findings of the numerical checks of `reknit.State` in restart mode.
+
+See docs/design/rollback.md.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,23 @@ class NumericalFault(Part, frozen=True):
 
     kind: FaultKind
     step: int  # The earliest step after which the state is known to be suspect.
-    good_step: int  # The step of the latest good snapshot or checkpoint, or 0 if the script would start again.
+    # The step of the latest good snapshot or checkpoint, or 0 if the script would start again.
+    good_step: int
     tensor: str  # The name of the first suspect tensor.
     rank: int | None = None  # Set only if there is evidence against this rank.
     node: str | None = None  # The node on which that rank ran. The agent adds it.
     samples: tuple[int, ...] = ()  # The dataset indices of that rank's batch, if they are known.
     skip_steps: tuple[int, int] | None = None
-    """The first and last step that `--skip-steps` must skip to avoid the fault, if the loop supports that option."""
+    """The first and last step that `--skip-steps` must skip to avoid the fault, if the loop
+    supports that option.
+    """
 
 
 class NumericalChecks(Part, frozen=True):
     """Specifies how the ranks of an attempt check their state."""
 
-    replay: NumericalFault | None = None  # If it is set, the ranks check each step up to the step of this fault.
+    # If it is set, the ranks check each step up to the step of this fault.
+    replay: NumericalFault | None = None
     compare_replicas: bool = True
 
 
@@ -37,7 +44,10 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
     run: str
     generation: int  # The generation of the attempt that reports.
     outcome: FaultOutcome
-    """A `detected` fault is replayed, and is then `transient` or has `recurred`. An `ignored` one is not replayed."""
+    """A `detected` fault is replayed, and is then `transient` or has `recurred`.
+
+    An `ignored` one is not replayed.
+    """
     fault: NumericalFault
 
     @property
@@ -52,7 +62,9 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
 
     def requires_health_check(self, node: str) -> bool:
         """Return whether a node of the attempt must pass its health check before it runs ranks again."""
-        return self.is_recurring_non_finite or (self.outcome != "transient" and node == self.fault.node)
+        return self.is_recurring_non_finite or (
+            self.outcome != "transient" and node == self.fault.node
+        )
 
 
 class LossSpike(Part, frozen=True):
@@ -61,10 +73,13 @@ class LossSpike(Part, frozen=True):
     step: int  # The first step in which an unusually high loss was observed.
     loss: float  # The highest loss until the spike was detected.
     normal_loss: float  # The last normal loss.
-    good_step: int  # Retention keeps the latest checkpoint up to this step, which precedes the last normal loss.
-    recovery_level: float  # The spike has ended when the mean of the recent losses is back at this value.
+    # Retention keeps the latest checkpoint up to this step, which precedes the last normal loss.
+    good_step: int
+    # The spike has ended when the mean of the recent losses is back at this value.
+    recovery_level: float
     has_recovered: bool = False
-    has_checkpoint: bool | None = None  # Whether `good_step` has a checkpoint. None if the storage did not respond.
+    # Whether `good_step` has a checkpoint. None if the storage did not respond.
+    has_checkpoint: bool | None = None
 
 
 class LossSpikesChanged(Event, frozen=True, tag="job.loss_spikes"):

@@ -6,7 +6,10 @@ from .common import Event
 
 
 class ReductionServerJoined(Event, frozen=True, tag="reduction.joined"):
-    """Offers a reduction server to the workers of a run. It replaces an earlier server with the same name."""
+    """Offers a reduction server to the workers of a run.
+
+    It replaces an earlier server with the same name.
+    """
 
     run: str
     server: str
@@ -15,7 +18,10 @@ class ReductionServerJoined(Event, frozen=True, tag="reduction.joined"):
 
 
 class ReductionServerLeft(Event, frozen=True, tag="reduction.left"):
-    """Reports that a reduction server is draining and accepts no new connections. A crash publishes no event."""
+    """Reports that a reduction server is draining and accepts no new connections.
+
+    A crash publishes no event.
+    """
 
     run: str
     server: str
@@ -23,9 +29,14 @@ class ReductionServerLeft(Event, frozen=True, tag="reduction.left"):
 
 
 class ReductionSelected(Event, frozen=True, tag="reduction.selected"):
-    """Reports which reduction servers the workers use from now on, and why. The first worker publishes it."""
+    """Reports which reduction servers the workers use from now on, and why.
+
+    The first worker publishes it.
+    """
 
     run: str
-    shares: dict[str, float]  # Each server's fraction of the gradients. Empty if the workers add them themselves.
-    bandwidth: dict[str, float]  # The measured bandwidth of each connected server, in bytes per second.
+    # Each server's fraction of the gradients. Empty if the workers add them themselves.
+    shares: dict[str, float]
+    # The measured bandwidth of each connected server, in bytes per second.
+    bandwidth: dict[str, float]
     reason: str

@@ -17,7 +17,8 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
     peer: str
     side: Literal["previous", "next"]
     error: str = ""
-    unmade: bool = False  # True if the connection could not be established, and False if it broke later.
+    # True if the connection could not be established, and False if it broke later.
+    unmade: bool = False
     diverged: bool = False  # The worker closed the link itself because a digest did not match.
 
 
@@ -31,7 +32,8 @@ class RingLinked(Event, frozen=True, tag="ring.linked"):
     link_seconds: float = 0.0
     handshake_seconds: float = 0.0
     decision: str = ""
-    """A description of the recovery plan: which all-reduce results are resent, and which micro-batches are recomputed.
+    """A description of the recovery plan: which all-reduce results are resent, and which
+    micro-batches are recomputed.
     """
 
 
@@ -51,7 +53,8 @@ class RingRecovered(Event, frozen=True, tag="ring.recovered"):
 class RingRepaired(Event, frozen=True, tag="ring.repaired"):
     """Reports that the remaining workers bypassed a failed worker and committed a step without the control plane.
 
-    This happens when the membership service does not respond to the failure, for example because the broker is down.
+    This happens when the membership service does not respond to the failure, for example because
+    the broker is down.
     """
 
     worker: str  # The publishing worker, which owns slot 0.

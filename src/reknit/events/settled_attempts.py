@@ -1,4 +1,6 @@
-"""Finds the attempts of a job in restart mode that an abridged replay omits. All functions are pure.
+"""Finds the attempts of a job in restart mode that an abridged replay omits.
+
+All functions are pure.
 
 See "Starting after a month" in docs/design/event-log.md.
 """
@@ -21,7 +23,8 @@ ATTEMPT_KINDS = (
 )
 """The events that concern only one attempt."""
 _IDLE_PROCESS_KINDS = ("node.ready", "worker.exited", "worker.started")
-SETTLED_AFTER = 7200.0  # Seconds of training after which no quarantine or backoff from an earlier failure remains.
+# Seconds of training after which no quarantine or backoff from an earlier failure remains.
+SETTLED_AFTER = 7200.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -30,10 +33,14 @@ class Cut:
 
     last_settled: int
     first_needed: int
-    spare_announcements: tuple[int, ...] = ()  # The `node.ready` events that were still valid at `last_settled`.
+    # The `node.ready` events that were still valid at `last_settled`.
+    spare_announcements: tuple[int, ...] = ()
 
     def keeps(self, kind: str, seq: int) -> bool:
-        """Return whether an event of `ATTEMPT_KINDS` is needed. Nodes announce their processes before an attempt."""
+        """Return whether an event of `ATTEMPT_KINDS` is needed.
+
+        Nodes announce their processes before an attempt.
+        """
         first = self.last_settled if kind in _IDLE_PROCESS_KINDS else self.first_needed
         return seq >= first or seq in self.spare_announcements
 

@@ -17,39 +17,57 @@ class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
     ranges: tuple[Range, ...]  # Contiguous ranges in ring order that cover `[0, slots)`.
     reason: str = ""
     speeds: dict[str, float] = {}
-    """Each worker's measured relative speed, if the assignment is based on speed. A typical worker has 1.0."""
+    """Each worker's measured relative speed, if the assignment is based on speed.
+
+    A typical worker has 1.0.
+    """
 
 
 class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     """Reports that the training steps `first` to `last` (inclusive) completed with the same micro-batch assignment.
 
-    These events record which samples each step used. The worker that computes the first micro-batch publishes them.
+    These events record which samples each step used. The worker that computes the first micro-batch
+    publishes them.
     """
 
     run: str  # ID of the run that committed the steps.
     first: int  # Index of the first of these steps. The steps of a run are numbered from 0.
     last: int  # Index of the last of these steps (inclusive).
     generation: int  # Generation of the membership that committed the steps.
-    ranges: tuple[Range, ...]  # The slots that each worker computed, including after recovery. Covers `[0, slots)`.
+    # The slots that each worker computed, including after recovery. Covers `[0, slots)`.
+    ranges: tuple[Range, ...]
     slots: int  # Number of slots (micro-batches) per step, across all workers.
     chains: tuple[int, ...] = ()
-    """One 64-bit rolling hash per step, which covers all all-reduce results so far and is equal on all workers."""
+    """One 64-bit rolling hash per step, which covers all all-reduce results so far and is equal on
+    all workers.
+    """
     loss: float | None = None  # Mean loss of the last of these steps, over all micro-batches.
-    computed_again: int = 0  # Number of micro-batches in these steps that were recomputed after a failure.
+    # Number of micro-batches in these steps that were recomputed after a failure.
+    computed_again: int = 0
     accumulated: tuple[int, ...] = ()
-    """The steps without an optimizer update, whose gradients were accumulated into the next step."""
+    """The steps without an optimizer update, whose gradients were accumulated into the next
+    step.
+    """
     compared: int = 0
-    """The number of micro-batches in these steps that a second worker recomputed, and that passed the check."""
+    """The number of micro-batches in these steps that a second worker recomputed, and that passed
+    the check.
+    """
     times: dict[int, int] = {}
-    """A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a number of steps.
+    """A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a
+    number of steps.
 
     The first step after a membership change is not counted.
     """
     seconds: float = 0.0  # Total duration of the steps that are counted in `times`.
-    age: float = 0.0  # Seconds from the commit of the last of these steps to the publication, or 0 if unknown.
-    metrics: dict[str, float] = {}  # Global means of the metrics that the script logged in the last step.
-    dead: int = 0  # Number of failed members that the ring bypassed (`ring.repaired`). Orders events in a generation.
-    orders: tuple[OrderDrawn, ...] = ()  # The script's sampler orders for the epochs that start in these steps.
+    # Seconds from the commit of the last of these steps to the publication, or 0 if unknown.
+    age: float = 0.0
+    # Global means of the metrics that the script logged in the last step.
+    metrics: dict[str, float] = {}
+    # Number of failed members that the ring bypassed (`ring.repaired`). Orders events in a
+    # generation.
+    dead: int = 0
+    # The script's sampler orders for the epochs that start in these steps.
+    orders: tuple[OrderDrawn, ...] = ()
 
 
 class OrderDrawn(Part, frozen=True):

@@ -11,8 +11,10 @@ class UsableSizes(Part, frozen=True):
     """States that a job can run only at certain world sizes, and why."""
 
     sizes: tuple[int, ...]  # Numbers of ranks, in ascending order.
-    reason: str  # A clause without a final period that completes "the job can run only at these sizes, because".
-    temporary: bool = False  # Whether the ranks lift the restriction later, for example at the end of an epoch.
+    # A clause without a final period that completes "the job can run only at these sizes, because".
+    reason: str
+    # Whether the ranks lift the restriction later, for example at the end of an epoch.
+    temporary: bool = False
 
     @classmethod
     def divisors_of(cls, number: int, reason: str) -> UsableSizes:
@@ -27,7 +29,8 @@ class UsableSizesReported(Event, frozen=True, tag="job.usable_sizes"):
 
     run: str
     generation: int  # The generation of the attempt that reports.
-    source: str  # The part of the script, such as `batch`. The report replaces the previous one of this source.
+    # The part of the script, such as `batch`. The report replaces the previous one of this source.
+    source: str
     usable: UsableSizes | None  # None lifts the restriction.
 
     def excludes(self, world_size: int) -> bool:
@@ -49,11 +52,13 @@ class FailedSize(Part, frozen=True):
 class SizeLimits(Part, frozen=True):
     """What a run has learned about its world sizes."""
 
-    generation: int = 0  # The generation of the latest attempt. Later reports of earlier attempts are ignored.
+    # The generation of the latest attempt. Later reports of earlier attempts are ignored.
+    generation: int = 0
     reports: tuple[UsableSizesReported, ...] = ()  # The latest restriction of each source.
     fallback: int | None = None  # The size to which the job returns if a new one fails.
     failed: tuple[FailedSize, ...] = ()
-    retry_at: float | None = None  # The job avoids the failed sizes until this time on the broker's clock.
+    # The job avoids the failed sizes until this time on the broker's clock.
+    retry_at: float | None = None
 
 
 class SizeLimited(Event, frozen=True, tag="world.limited"):
@@ -62,4 +67,5 @@ class SizeLimited(Event, frozen=True, tag="world.limited"):
     run: str
     generation: int  # The generation of the running attempt.
     reason: str | None  # None if the job is no longer limited.
-    is_deferred: bool = False  # Whether the job would be resized now if the ranks lifted their temporary restrictions.
+    # Whether the job would be resized now if the ranks lifted their temporary restrictions.
+    is_deferred: bool = False

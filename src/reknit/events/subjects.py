@@ -15,7 +15,9 @@ MAX_NAME = 64
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 
 DATA = f"{ROOT}-data"
-"""The NATS subject prefix for large events, which keeps them from being sent to every subscriber of a job."""
+"""The NATS subject prefix for large events, which keeps them from being sent to every subscriber of
+a job.
+"""
 
 
 def root_of(area: str) -> str:
@@ -35,7 +37,9 @@ PERIODIC_KINDS = (
     "ring.linked",
     "shards.not_finite",
 )
-"""The events that accumulate in a long run, and whose old instances matter only to reports and curves."""
+"""The events that accumulate in a long run, and whose old instances matter only to reports and
+curves.
+"""
 
 
 def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
@@ -51,14 +55,19 @@ def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
 
 
 def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
-    """Return subject filters for what `filters` select, except for some event types. NATS has no negative filter."""
+    """Return subject filters for what `filters` select, except for some event types.
+
+    NATS has no negative filter.
+    """
     found = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
         if not narrow([subject], kinds):
             found.append(subject)
         elif pattern == ">":
-            found += without((f"{root}.{job}.{area}.>" for area in _STORED_AREAS if root_of(area) == root), kinds)
+            found += without(
+                (f"{root}.{job}.{area}.>" for area in _STORED_AREAS if root_of(area) == root), kinds
+            )
         else:
             found += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
     return found
@@ -66,19 +75,25 @@ def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
 
 _STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
 LEDGER_SUBJECT = f"{ROOT}.*.{LEDGER_KIND}"
-STORED_SUBJECTS = tuple(without((f"{root_of(area)}.*.{area}.>" for area in _STORED_AREAS), [LEDGER_KIND]))
+STORED_SUBJECTS = tuple(
+    without((f"{root_of(area)}.*.{area}.>" for area in _STORED_AREAS), [LEDGER_KIND])
+)
 
 
 def valid_name(name: str, what: str) -> str:
     """Check that a job, node or worker name is valid in a NATS subject, and return it.
 
     Raises:
-        UsageError: If the name is empty, is too long, or has characters other than `A-Z a-z 0-9 _ -`.
+        UsageError: If the name is empty, is too long, or has characters other than
+            `A-Z a-z 0-9 _ -`.
     """
     if not _NAME.fullmatch(name) or len(name) > MAX_NAME:
         raise UsageError(
             f"{what} {name!r} is not a valid name",
-            hint=f"use 1 to {MAX_NAME} characters from A-Z a-z 0-9 _ - and start with a letter or digit",
+            hint=(
+                f"use 1 to {MAX_NAME} characters from A-Z a-z 0-9 _ - and start with a letter or "
+                "digit"
+            ),
         )
     return name
 
@@ -95,7 +110,10 @@ def heartbeat_subject(job: str, member: str) -> str:
 
 
 def service_subject(service: str, endpoint: str) -> str:
-    """Return the NATS subject for requests to an endpoint of a service. Requests are not stored in the event log."""
+    """Return the NATS subject for requests to an endpoint of a service.
+
+    Requests are not stored in the event log.
+    """
     return f"{ROOT}-svc.{service}.{endpoint}"
 
 

@@ -1,7 +1,7 @@
 """The events to which the processes on each node subscribe. See docs/design/restart-mode.md.
 
-If every node received an event that every worker publishes, the traffic would grow with the product of their numbers.
-Each function returns the `areas` argument of `Bus.follow`.
+If every node received an event that every worker publishes, the traffic would grow with the product
+of their numbers. Each function returns the `areas` argument of `Bus.follow`.
 """
 
 from __future__ import annotations
@@ -26,13 +26,28 @@ from .worker import (
     WorkerStuck,
 )
 
-_RESTART_REPORTS = (WorkerStarted, WorkerLeaving, WorkerStuck, WorkerExited, NodeReady, NodeResizing, NodePrepared)
-"""The events that each rank or node reports in restart mode. Other nodes need only the resulting decisions."""
+_RESTART_REPORTS = (
+    WorkerStarted,
+    WorkerLeaving,
+    WorkerStuck,
+    WorkerExited,
+    NodeReady,
+    NodeResizing,
+    NodePrepared,
+)
+"""The events that each rank or node reports in restart mode.
+
+Other nodes need only the resulting decisions.
+"""
 
 
 def for_agent(mode: Mode) -> list[str]:
     """Return the events that an agent needs."""
-    reports = (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited) if mode == "ring" else _RESTART_REPORTS
+    reports = (
+        (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited)
+        if mode == "ring"
+        else _RESTART_REPORTS
+    )
     areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
     return _without(areas, {*reports, CheckpointFailed, CheckpointDeleted})
 
@@ -45,13 +60,30 @@ def for_launcher(mode: Mode) -> list[str]:
 
 def for_submission() -> list[str]:
     """Return the events that a launcher needs in order to request or join a run."""
-    return ["job.submitted", "job.finished", "job.expired", "job.scaled", "node.joined", "node.left"]
+    return [
+        "job.submitted",
+        "job.finished",
+        "job.expired",
+        "job.scaled",
+        "node.joined",
+        "node.left",
+    ]
 
 
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
     areas = ("world", "shards", "checkpoint", "job", "node", "worker")
-    return _without(areas, {StepsCommitted, WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed})
+    return _without(
+        areas,
+        {
+            StepsCommitted,
+            WorkerStarted,
+            WorkerRegistered,
+            WorkerCaughtUp,
+            WorkerStuck,
+            WorkerFailed,
+        },
+    )
 
 
 def _without(areas: Iterable[str], excluded: Collection[type[Event]]) -> list[str]:

@@ -47,7 +47,8 @@ class WorkerDying(Event, frozen=True, tag="worker.dying"):
     others: dict[str, int] = {}
     """The PIDs of the other workers on the node that also received SIGKILL, by worker name.
 
-    Each of them gets its own event later. Listing them here lets one membership change remove them all.
+    Each of them gets its own event later. Listing them here lets one membership change remove them
+    all.
     """
 
 
@@ -63,37 +64,57 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     out_of_memory: bool = False
     stderr_tail: str = ""  # In restart mode, it is set only if it may explain a failure.
     seconds_alive: float = 0.0
-    last_step: int = -1  # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
+    # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
+    last_step: int = -1
     expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
     log: str = ""  # Path of the worker's log file on its node.
-    error: RankError | None = None  # Restart mode: the exception that the rank raised before it was asked to stop.
-    asked_to_leave: bool = False  # Ring mode: the worker was asked to exit, so its script may not have finished.
+    # Restart mode: the exception that the rank raised before it was asked to stop.
+    error: RankError | None = None
+    # Ring mode: the worker was asked to exit, so its script may not have finished.
+    asked_to_leave: bool = False
     idle_seconds: float | None = None
-    """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its last collective."""
-    in_first_accumulation: bool = False  # Restart mode: the rank had accumulated gradients, but never applied any.
-    queued_steps: int = 0  # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
-    worked_seconds: float = 0.0  # Restart mode: the time for which the rank was training, without its setup.
-    stall: Stall | None = None  # Restart mode: where the rank was stalled when it failed or was stopped.
+    """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its
+    last collective.
+    """
+    # Restart mode: the rank had accumulated gradients, but never applied any.
+    in_first_accumulation: bool = False
+    # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
+    queued_steps: int = 0
+    # Restart mode: the time for which the rank was training, without its setup.
+    worked_seconds: float = 0.0
+    # Restart mode: where the rank was stalled when it failed or was stopped.
+    stall: Stall | None = None
 
 
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     """A worker failed, typically because the user's script raised an exception."""
 
     worker: str  # ID of the worker that failed.
-    incarnation: int  # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
+    incarnation: int
     error: str  # One-line description of the failure.
     traceback: str  # Python traceback or stack of the failed worker. May be empty.
     step: int = -1  # Ring mode: the step in which the worker failed, or -1 if unknown.
-    slot: int = -1  # Ring mode: the index of the micro-batch that the worker was computing, or -1 if there was none.
-    samples: tuple[int, ...] = ()  # Ring mode: dataset indices of the samples in that micro-batch, or empty if unknown.
+    # Ring mode: the index of the micro-batch that the worker was computing, or -1 if there was
+    # none.
+    slot: int = -1
+    # Ring mode: dataset indices of the samples in that micro-batch, or empty if unknown.
+    samples: tuple[int, ...] = ()
     rank: int = -1
-    """In restart mode, the rank whose failure caused all ranks to stop. One such event is published per restart."""
-    signature: str = ""  # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
+    """In restart mode, the rank whose failure caused all ranks to stop.
+
+    One such event is published per restart.
+    """
+    # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
+    signature: str = ""
     fatal: bool = False  # Restart mode: the failure ends the run.
-    error_type: str = ""  # Ring mode: the name of the exception's class, or empty if there was no exception.
+    # Ring mode: the name of the exception's class, or empty if there was no exception.
+    error_type: str = ""
     usage_error: bool = False  # Ring mode: reknit rejected the script with a `UsageError`.
     unattributed: bool = False
-    """Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the affected ranks."""
+    """Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the
+    affected ranks.
+    """
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
@@ -125,10 +146,14 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
     worker: str
     incarnation: int
     reason: str = ""
-    idle: bool = False  # True once the worker has no micro-batches left, so the next generation can exclude it.
+    # True once the worker has no micro-batches left, so the next generation can exclude it.
+    idle: bool = False
     grace: float | None = None  # Ring mode: seconds until the worker is killed.
     unsaved: bool = False
-    """Whether the worker has steps that no checkpoint contains. If so, the job saves them before it pauses."""
+    """Whether the worker has steps that no checkpoint contains.
+
+    If so, the job saves them before it pauses.
+    """
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
@@ -149,9 +174,11 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     generation: int
     step: int
     state_hash: str = ""
-    nan_parameter: str = ""  # The name of the first trained parameter that contains NaN, or empty if there is none.
+    # The name of the first trained parameter that contains NaN, or empty if there is none.
+    nan_parameter: str = ""
     interrupted: bool = False  # The ring ended early, because its workers were asked to leave.
-    save_error: str | None = None  # Why this worker cannot confirm that the final checkpoint is durable.
+    # Why this worker cannot confirm that the final checkpoint is durable.
+    save_error: str | None = None
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):
@@ -161,15 +188,19 @@ class WorkerStuck(Event, frozen=True, tag="worker.stuck"):
     incarnation: int
     node: str
     state: str
-    """The kernel process state: `T stopped` or `D uninterruptible`. `R running` means that the worker has resumed."""
+    """The kernel process state: `T stopped` or `D uninterruptible`.
+
+    `R running` means that the worker has resumed.
+    """
     seconds: float = 0.0
 
 
 class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     """Reports that a worker's state or results differ from those of the other workers.
 
-    Nothing that was computed from the diverged state is committed. The worker copies the correct state from another
-    worker, unless its data or gradients differ, in which case it is removed from the job.
+    Nothing that was computed from the diverged state is committed. The worker copies the correct
+    state from another worker, unless its data or gradients differ, in which case it is removed from
+    the job.
     """
 
     worker: str
@@ -193,7 +224,8 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
 
     * `majority`: more than half of the other workers agree with each other.
     * `own`: a result changed while it was in this worker's memory.
-    * `script`: the other workers agree, and so many weights differ that the script must be the cause.
+    * `script`: the other workers agree, and so many weights differ that the script must be the
+      cause.
     """
     observer: str = ""  # The worker that reported the divergence.
 
@@ -205,8 +237,13 @@ class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):
     incarnation: int
     address: str
     refused: bool = False
-    """True if the connection was refused, which proves that the process has exited. A timeout is inconclusive."""
+    """True if the connection was refused, which proves that the process has exited.
+
+    A timeout is inconclusive.
+    """
     lost: bool = False
-    """Whether the worker is presumed lost: it is not a member, and it and its agent sent no heartbeat for a minute."""
+    """Whether the worker is presumed lost: it is not a member, and it and its agent sent no
+    heartbeat for a minute.
+    """
     error: str = ""
     observer: str = ""

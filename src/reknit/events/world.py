@@ -12,49 +12,70 @@ from .sizes import SizeLimits
 class WorldChanged(Event, frozen=True, tag="world.changed"):
     """Announces a change in the set of workers that take part in a job.
 
-    The event lists all current workers and increments the generation number. It is appended with compare-and-set on the
-    previous `world.changed` event, so each generation has exactly one successor.
+    The event lists all current workers and increments the generation number. It is appended with
+    compare-and-set on the previous `world.changed` event, so each generation has exactly one
+    successor.
     """
 
     generation: int  # Number of this membership. It increases with each membership change.
     run: str  # ID of the run that this membership belongs to.
     status: Literal["running", "paused", "finished"]
-    """Whether the members train (`running`), wait for more workers (`paused`), or have ended the run (`finished`)."""
+    """Whether the members train (`running`), wait for more workers (`paused`), or have ended the
+    run (`finished`).
+    """
     members: tuple[Member, ...] = ()  # The workers of this generation, in ring order.
     reason: str = ""  # Human-readable description of the cause of the change.
     evidence: tuple[Evidence, ...] = ()  # The observations that caused the change.
     decided_by: str = ""  # ID of the membership service instance that published the event.
-    removed: tuple[str, ...] = ()  # IDs of the workers that were removed since the previous generation.
+    # IDs of the workers that were removed since the previous generation.
+    removed: tuple[str, ...] = ()
     added: tuple[str, ...] = ()  # IDs of the workers that were added since the previous generation.
     awaiting: str = ""  # If the job is paused, a description of what it is waiting for.
     retry_at: float | None = None
-    """If the job pauses after repeated failures, the start of the next attempt, as Unix time on the broker's clock."""
-    leaving: tuple[str, ...] = ()  # Members that are draining and get no micro-batches in the next assignment.
+    """If the job pauses after repeated failures, the start of the next attempt, as Unix time on the
+    broker's clock.
+    """
+    # Members that are draining and get no micro-batches in the next assignment.
+    leaving: tuple[str, ...] = ()
     restarts: int = 0  # Total number of restarts after failures so far.
     planned: bool = False
     """Whether the membership changed gracefully, that is, without losing a worker to a failure.
 
-    If true, the workers finish their current step before they switch to the new all-reduce ring. If false, the
-    connections of the old ring may be broken.
+    If true, the workers finish their current step before they switch to the new all-reduce ring. If
+    false, the connections of the old ring may be broken.
     """
     partitioned: tuple[str, ...] = ()
-    """The workers in `removed` that are alive, but were evicted because the ring could not connect to them."""
+    """The workers in `removed` that are alive, but were evicted because the ring could not connect
+    to them.
+    """
     mode: Mode = "ring"
     """The recovery mode of the run.
 
-    In restart mode, the status `running` starts all ranks in the order of `members`, and `paused` stops them.
+    In restart mode, the status `running` starts all ranks in the order of `members`, and `paused`
+    stops them.
     """
-    missing_nodes: bool = False  # Restart mode: `join_timeout` has expired, so the run saves and ends.
+    # Restart mode: `join_timeout` has expired, so the run saves and ends.
+    missing_nodes: bool = False
     first_generation: int = 1
-    """In ring mode, the earliest generation in which this run can have committed a training step."""
-    numerical_checks: NumericalChecks = NumericalChecks()  # Restart mode: how the ranks check their state.
-    size_limits: SizeLimits = SizeLimits()  # Restart mode: what the run has learned about its sizes. It is internal.
+    """In ring mode, the earliest generation in which this run can have committed a training
+    step.
+    """
+    # Restart mode: how the ranks check their state.
+    numerical_checks: NumericalChecks = NumericalChecks()
+    # Restart mode: what the run has learned about its sizes. It is internal.
+    size_limits: SizeLimits = SizeLimits()
     snapshot_spares: tuple[tuple[str, str], ...] = ()
-    """Restart mode: the name and the address of each node that runs no ranks, but may hold parts of a snapshot."""
-    worked_seconds: float = 0.0  # Restart mode: the time for which the run's earlier attempts were training.
-    restarts_without_progress: int = 0  # Restart mode: the number of failures since the run last made progress.
+    """Restart mode: the name and the address of each node that runs no ranks, but may hold parts of
+    a snapshot.
+    """
+    # Restart mode: the time for which the run's earlier attempts were training.
+    worked_seconds: float = 0.0
+    # Restart mode: the number of failures since the run last made progress.
+    restarts_without_progress: int = 0
     spare_announcements: tuple[int, ...] = ()
-    """Restart mode: the sequence numbers of the `node.ready` events that the previous attempt did not use."""
+    """Restart mode: the sequence numbers of the `node.ready` events that the previous attempt did
+    not use.
+    """
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):
@@ -62,7 +83,8 @@ class ResizePlanned(Event, frozen=True, tag="world.planned"):
 
     run: str
     generation: int  # That of the running attempt.
-    layout: Layout  # Empty if there is nothing to prepare, for example because the joining node has left.
+    # Empty if there is nothing to prepare, for example because the joining node has left.
+    layout: Layout
     ready: bool = False  # Whether all nodes are prepared, so that the ranks may stop.
 
 
@@ -73,7 +95,8 @@ class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
     generation: int  # That of the running attempt.
     nodes: tuple[str, ...]
     reason: str
-    until: float | None = None  # Unix time on the broker's clock, or None until the attempt has completed a step.
+    # Unix time on the broker's clock, or None until the attempt has completed a step.
+    until: float | None = None
 
 
 class TargetsSet(Event, frozen=True, tag="world.targets"):
@@ -84,15 +107,24 @@ class TargetsSet(Event, frozen=True, tag="world.targets"):
 
     run: str
     targets: dict[str, int] = {}
-    """Maps nodes to the number of workers that their agents should run. Unlisted nodes keep their current number."""
+    """Maps nodes to the number of workers that their agents should run.
+
+    Unlisted nodes keep their current number.
+    """
     reason: str = ""
     decided_by: str = ""
     spares: int = 0
-    """Number of the job's workers that are spares. Scaling down removes active workers first and keeps these."""
+    """Number of the job's workers that are spares.
+
+    Scaling down removes active workers first and keeps these.
+    """
 
 
 class WorkerRefused(Event, frozen=True, tag="world.refused"):
-    """Reports that a worker or node was not admitted to the job. If `final` is true, it does not try again."""
+    """Reports that a worker or node was not admitted to the job.
+
+    If `final` is true, it does not try again.
+    """
 
     worker: str
     incarnation: int

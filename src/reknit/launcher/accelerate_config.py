@@ -39,8 +39,9 @@ def apply(settings: Settings) -> Settings:
     if not choice:
         if importlib.util.find_spec("accelerate") is not None and os.access(default, os.R_OK):
             output.note(
-                f"ignoring Accelerate's configuration in {default}, as torchrun does; add --accelerate-config default "
-                "to use it, or --accelerate-config none to hide this notice"
+                f"ignoring Accelerate's configuration in {default}, as torchrun does; add "
+                "--accelerate-config default to use it, or --accelerate-config none to hide this "
+                "notice"
             )
         return settings
     path = default if choice == "default" else Path(choice).expanduser()
@@ -50,7 +51,10 @@ def apply(settings: Settings) -> Settings:
 
 
 def default_file(environment: Mapping[str, str]) -> Path:
-    """Return the file that `accelerate config` writes. Importing Accelerate for this would delay every job."""
+    """Return the file that `accelerate config` writes.
+
+    Importing Accelerate for this would delay every job.
+    """
     cache = environment.get("XDG_CACHE_HOME", "~/.cache")
     home = environment.get("HF_HOME", f"{cache}/huggingface")
     expanded = os.path.expanduser(home)  # noqa: PTH111 - pathlib raises an error if the user has no home directory.
@@ -66,8 +70,10 @@ def with_job_size(settings: Settings, config: AccelerateConfig, path: Path) -> S
     if config.machines > 1 and not settings.given("nnodes"):
         raise UsageError(
             f"{path} has num_machines: {config.machines}, but --nnodes is not set",
-            hint=f"run the command on each node with --nnodes {config.machines} --rdzv-backend c10d --rdzv-endpoint "
-            "HOST:PORT, or add --nnodes 1",
+            hint=(
+                f"run the command on each node with --nnodes {config.machines} --rdzv-backend "
+                "c10d --rdzv-endpoint HOST:PORT, or add --nnodes 1"
+            ),
         )
     if settings.given("nproc_per_node"):
         return settings
@@ -84,11 +90,23 @@ def _read(path: Path) -> AccelerateConfig:
         )
     # The result has its own file, because libraries print to stdout when they are imported.
     with os.fdopen(memfd.create("accelerate-config"), "rb") as result:
-        command = [sys.executable, "-P", "-m", _READER, str(path), f"/proc/self/fd/{result.fileno()}"]
-        reader = subprocess.run(command, pass_fds=[result.fileno()], capture_output=True, errors="replace", check=False)
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            _READER,
+            str(path),
+            f"/proc/self/fd/{result.fileno()}",
+        ]
+        reader = subprocess.run(
+            command, pass_fds=[result.fileno()], capture_output=True, errors="replace", check=False
+        )
         if reader.returncode:
             raise UsageError(
                 f"failed to read {path} with Accelerate: {exception_line(reader.stderr)}",
-                hint=f"check that `accelerate launch --config_file {path}` works in this Python environment",
+                hint=(
+                    f"check that `accelerate launch --config_file {path}` works in this Python "
+                    "environment"
+                ),
             )
         return msgspec.json.decode(result.read(), type=AccelerateConfig)

@@ -11,7 +11,9 @@ from reknit.config.settings import masked
 from .run_spec import LaunchSpec
 
 _REPLACED_FLAGS = frozenset({"--job", "-j", "--resume", "--rollback-to", "--skip-steps"})
-"""The flags that have selected the starting point of the current run, which a later run must not select again."""
+"""The flags that have selected the starting point of the current run, which a later run must not
+select again.
+"""
 
 
 def repeat_command(order: LaunchSpec, flags: Mapping[str, str]) -> str:

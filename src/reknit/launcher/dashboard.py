@@ -37,7 +37,8 @@ def open_dashboard(settings: Settings) -> int:
 
     If no monitor service is serving the dashboard, this function serves it until Ctrl-C.
     """
-    for number in (signal.SIGTERM, signal.SIGINT):  # A shell starts background commands with SIGINT ignored.
+    # A shell starts background commands with SIGINT ignored.
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="reknit-dashboard-") as directory:
         process = asyncio.run(_find(settings, Path(directory)))
@@ -84,14 +85,18 @@ async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
 
 
 def _leads_to_monitor(address: str, hostname: str) -> bool:
-    """Return False for a local address of another machine. On this machine, any user could listen on that port."""
+    """Return False for a local address of another machine.
+
+    On this machine, any user could listen on that port.
+    """
     host = urlsplit(address).hostname or ""
     is_local = host in WILDCARDS or is_loopback(host)
     return hostname == socket.gethostname() or not is_local
 
 
 def _probe(url: str, token: str) -> None:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy must not receive the token.
+    # A proxy must not receive the token.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     opener.addheaders = [("Authorization", f"Bearer {view_token(token)}")]
     with opener.open(url, timeout=2.0) as response:
         response.read()
@@ -104,18 +109,28 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
         MONITOR_PORT_FILE: str(directory / "port"),
         "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
     }
-    command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone", reader.job]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "reknit.services.monitor.dashboard.standalone",
+        reader.job,
+    ]
     exited = [node for node, running in reader.directory.launchers().items() if not running]
     command += ["--live"] if reader.live else exited
     return subprocess.Popen(
-        with_parent_death_signal(command), env=os.environ | env, stdin=subprocess.DEVNULL, start_new_session=True
+        with_parent_death_signal(command),
+        env=os.environ | env,
+        stdin=subprocess.DEVNULL,
+        start_new_session=True,
     )
 
 
 async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
     """Wait until the dashboard server has loaded the event log, and return its port."""
     started = time.monotonic()
-    deadline, notified = started + _STARTUP_TIMEOUT, False
+    deadline = started + _STARTUP_TIMEOUT
+    notified = False
     while time.monotonic() < deadline and process.poll() is None:
         content = file.read_text().strip() if file.exists() else ""
         if content.isdecimal():
@@ -135,5 +150,11 @@ def _print_url(address: str, token_file: Path, reader: JobReader) -> None:
     url = f"{address}/?{urlencode({'job': reader.job})}"
     on_terminal = output.is_terminal(sys.stdout)
     if not on_terminal:
-        output.note(f"the token that controls the job is printed only on a terminal; it is in {token_file}")
-    output.data(with_token(url, read_token(token_file), on_terminal=on_terminal, secured=bool(reader.endpoint.key)))
+        output.note(
+            f"the token that controls the job is printed only on a terminal; it is in {token_file}"
+        )
+    output.data(
+        with_token(
+            url, read_token(token_file), on_terminal=on_terminal, secured=bool(reader.endpoint.key)
+        )
+    )

@@ -21,23 +21,35 @@ from reknit.job.run.resume import RunRecord
 def create_request(
     rollback_to: int | None, skip_steps: str | None, *, resume: str | None = None
 ) -> HistoryRequest | None:
-    """Return the request for the options of a command, or None if it has neither. Only `reknit run` has `resume`."""
+    """Return the request for the options of a command, or None if it has neither.
+
+    Only `reknit run` has `resume`.
+    """
     if rollback_to is None and not skip_steps:
         return None
     steps = StepRanges.parse(skip_steps) if skip_steps else None
-    return HistoryRequest(id=secrets.token_hex(8), rollback_to=rollback_to, skip_steps=steps, resume=resume)
+    return HistoryRequest(
+        id=secrets.token_hex(8), rollback_to=rollback_to, skip_steps=steps, resume=resume
+    )
 
 
-def select_run(spec: JobSubmitted, job: str, last: RunRecord | None, saved: Collection[str]) -> JobSubmitted:
+def select_run(
+    spec: JobSubmitted, job: str, last: RunRecord | None, saved: Collection[str]
+) -> JobSubmitted:
     """Select the run that `--rollback-to` refers to, given the previous run and the runs that have checkpoints.
 
-    A command that repeats the options of the unfinished previous run, as a requeue does, inherits that run's request.
+    A command that repeats the options of the unfinished previous run, as a requeue does, inherits
+    that run's request.
     """
     request = spec.history_request
     if request is None:
         return spec
     named_run = spec.resume_run
-    if last is not None and not last.completed and history.has_same_options(last.history_request, request):
+    if (
+        last is not None
+        and not last.completed
+        and history.has_same_options(last.history_request, request)
+    ):
         spec = replace(spec, history_request=last.history_request)
         named_run = ""  # The previous run has already continued it.
     if request.rollback_to is None:
@@ -50,7 +62,9 @@ def select_run(spec: JobSubmitted, job: str, last: RunRecord | None, saved: Coll
     return replace(spec, resume=True, resume_run=named_run or previous)
 
 
-def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str) -> tuple[JobSubmitted, str]:
+def with_history(
+    spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str
+) -> tuple[JobSubmitted, str]:
     """Add the recorded skips and the command's request to a new run, and update the notice about its starting point.
 
     Raises:
@@ -61,20 +75,27 @@ def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice:
         return replace(spec, history=History(pending=() if request is None else (request,))), notice
     changes = _read_changes(spec, job, (spec.first_run, spec.resume_run))
     remaining = None if request is None else history.without_repeated_rollback(request, changes)
-    known = history.with_records(History(pending=() if remaining is None else (remaining,)), spec.run, changes)
+    known = history.with_records(
+        History(pending=() if remaining is None else (remaining,)), spec.run, changes
+    )
     repetition = None
     if request is not None and remaining != request:
         repetition = (
-            f"an earlier run has already applied --rollback-to {request.rollback_to} (to roll back again, pass "
-            f"--resume {spec.resume_run})"
+            f"an earlier run has already applied --rollback-to {request.rollback_to} (to roll "
+            f"back again, pass --resume {spec.resume_run})"
         )
         notice += f"; {repetition}"
     for request in known.pending:
         usable = candidates(listed, after=spec.resume_run)
         if request.rollback_to is not None:
             target = rollback_target(usable, request.rollback_to)
-            notice = f"rolling back run {spec.resume_run} to step {target.step}, checkpoint {target.checkpoint}"
-        latest_step = next((item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0)
+            notice = (
+                f"rolling back run {spec.resume_run} to step {target.step}, checkpoint "
+                f"{target.checkpoint}"
+            )
+        latest_step = next(
+            (item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0
+        )
         try:
             history.skipped_after(request, known.skipped_steps, latest_step)
         except UsageError as error:
@@ -84,6 +105,10 @@ def with_history(spec: JobSubmitted, job: str, listed: Sequence[Listed], notice:
     return replace(spec, history=known), notice
 
 
-def _read_changes(spec: JobSubmitted, job: str, runs: Collection[str]) -> list[history.RecordedChange]:
-    changes = call_with_retries(lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir)
+def _read_changes(
+    spec: JobSubmitted, job: str, runs: Collection[str]
+) -> list[history.RecordedChange]:
+    changes = call_with_retries(
+        lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir
+    )
     return history.of_lineage(changes, runs)

@@ -20,8 +20,9 @@ Known = Sequence[ListedHost]
 class HostReader:
     """Polls a host list and publishes changes to the event log.
 
-    Every node with `--discover` reads the list. A node publishes only when its own list changes, or at startup if the
-    event log has a different list. Nodes that see different lists therefore do not overwrite each other forever.
+    Every node with `--discover` reads the list. A node publishes only when its own list changes, or
+    at startup if the event log has a different list. Nodes that see different lists therefore do
+    not overwrite each other forever.
     """
 
     def __init__(self, where: Source, *, notify: Notify) -> None:
@@ -44,11 +45,16 @@ class HostReader:
                 hosts = await watch.poll()
             except Exception as error:  # noqa: BLE001 - polling must continue and report the error
                 hosts = None
-                self._notify(f"failed to read the host list {self._source}: {type(error).__name__}: {error}", True)
+                self._notify(
+                    f"failed to read the host list {self._source}: {type(error).__name__}: {error}",
+                    True,
+                )
             for text in watch.take_messages():
                 self._notify(f"hosts: {text}", True)
             if hosts is not None and not (first and _same(hosts, observer.status.hosts)):
-                event = HostsListed(run=observer.spec.run, hosts=hosts, source=f"{self._source} on {observer.node}")
+                event = HostsListed(
+                    run=observer.spec.run, hosts=hosts, source=f"{self._source} on {observer.node}"
+                )
                 bus.post(observer.status.job, event)
             first = first and hosts is None
             await asyncio.sleep(_POLL_INTERVAL)

@@ -27,7 +27,15 @@ from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from reknit.deploy.local_addresses import is_loopback, node_name
 from reknit.job.run.resume import hash_command
 
-from .requeue import Allocation, Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
+from .requeue import (
+    Allocation,
+    Claim,
+    Invocation,
+    choose_claim,
+    describe_uncertainty,
+    find_allocation,
+    fingerprint,
+)
 from .run_spec import LaunchSpec
 from .user_script import Script
 
@@ -38,7 +46,10 @@ def random_name(stem: str) -> str:
 
 
 def rendezvous_name(rdzv_id: str, at: Rendezvous) -> str:
-    """Return the name of the job at a rendezvous endpoint. As in torchrun, an ID is unique only at its endpoint."""
+    """Return the name of the job at a rendezvous endpoint.
+
+    As in torchrun, an ID is unique only at its endpoint.
+    """
     if not rdzv_id:
         return name_from(node_name(), suffix=str(at.port))
     host = node_name() if is_loopback(at.host) else at.host
@@ -54,7 +65,12 @@ class JobNamer:
     """
 
     def __init__(
-        self, settings: Settings, flags: TorchrunConfig, script: Script, home: Home, locks: contextlib.ExitStack
+        self,
+        settings: Settings,
+        flags: TorchrunConfig,
+        script: Script,
+        home: Home,
+        locks: contextlib.ExitStack,
     ) -> None:
         self.resumes = bool(settings.job.job)
         self.created_directory: JobDirectory | None = None
@@ -69,17 +85,24 @@ class JobNamer:
         self._stored_claim: tuple[StoragePath, Claim] | None = None
 
     def choose(self) -> str:
-        """Return the name of the job. In a rendezvous, only the host calls this, and the other nodes use its name."""
+        """Return the name of the job.
+
+        In a rendezvous, only the host calls this, and the other nodes use its name.
+        """
         name = self._settings.job.job or self._name_in_allocation() or self._default_name()
         if not self.resumes and self._settings.checkpoint.resume == "auto":
-            with contextlib.suppress(ReknitError, OSError):  # The notice must not keep a job from starting.
-                if notice := call_within(lambda: self._describe_unfinished_run(name), self._home.root):
+            # The notice must not keep a job from starting.
+            with contextlib.suppress(ReknitError, OSError):
+                if notice := call_within(
+                    lambda: self._describe_unfinished_run(name), self._home.root
+                ):
                     output.note(notice)
         return name
 
     def apply_to(self, order: LaunchSpec) -> LaunchSpec:
         """Return the configuration of the command with the resume behavior that follows from the name."""
-        # With Slurm's ID as its identity, a command would be skipped if an identical one has completed.
+        # With Slurm's ID as its identity, a command would be skipped if an identical one has
+        # completed.
         identity = self._settings.job.run_id if self._has_claim else order.identity
         return dataclasses.replace(order, named=self.resumes, identity=identity)
 
@@ -100,7 +123,8 @@ class JobNamer:
                     marker.unlink(missing_ok=True)
 
         if code in (0, RunFailed.exit_code):
-            with contextlib.suppress(ReknitError, OSError):  # The storage must not change the exit code.
+            # The storage must not change the exit code.
+            with contextlib.suppress(ReknitError, OSError):
                 call_within(record, directory.path)
 
     def _default_name(self) -> str:
@@ -110,7 +134,8 @@ class JobNamer:
         if not rdzv_id:
             return random_name(self._script.stem)
         if self._settings.job.nnodes.most == 1:
-            # As with torchrun, single-node commands that share an --rdzv-id are independent of each other.
+            # As with torchrun, single-node commands that share an --rdzv-id are independent of each
+            # other.
             directory = self._home.job(rdzv_id)
             if not directory.path.exists():
                 self.created_directory = directory
@@ -121,7 +146,9 @@ class JobNamer:
 
     def _name_in_allocation(self) -> str | None:
         """Return a name that the command receives again after a requeue, or None if Slurm does not determine it."""
-        allocation = find_allocation(os.environ, at_terminal=sys.stdin is not None and sys.stdin.isatty())
+        allocation = find_allocation(
+            os.environ, at_terminal=sys.stdin is not None and sys.stdin.isatty()
+        )
         checkpointing = self._settings.checkpoint
         if allocation is None or checkpointing.resume not in ("auto", "never"):
             return None
@@ -141,7 +168,8 @@ class JobNamer:
             claim = call_with_retries(lambda: self._claim(directory, invocation), root)
         except (OSError, msgspec.DecodeError) as error:
             output.warn(
-                f"failed to record the command in {directory}: {error}; add --job NAME to resume after a requeue"
+                f"failed to record the command in {directory}: {error}; add --job NAME to resume "
+                "after a requeue"
             )
             return None
         self.resumes = claim.resumes
@@ -151,7 +179,11 @@ class JobNamer:
 
     def _invocation(self, allocation: Allocation) -> Invocation:
         settings = self._settings
-        flags = {f"--{name}": str(value) for name, value, _, _ in settings.items() if settings.is_from_flag(name)}
+        flags = {
+            f"--{name}": str(value)
+            for name, value, _, _ in settings.items()
+            if settings.is_from_flag(name)
+        }
         return Invocation(
             requeues=allocation.requeues,
             step=allocation.step,
@@ -162,7 +194,10 @@ class JobNamer:
         )
 
     def _claim(self, directory: StoragePath, invocation: Invocation) -> Claim:
-        """Append a claim to the numbered files in `directory`. If another launcher is faster, decide again."""
+        """Append a claim to the numbered files in `directory`.
+
+        If another launcher is faster, decide again.
+        """
         claims: list[Claim] = []
         while True:
             path = directory / f"{len(claims) + 1}.json"
@@ -175,8 +210,12 @@ class JobNamer:
                         output.warn(warning)
                     return claims[-1]
                 continue
-            local = [one.invocation.launcher for one in claims if one.invocation.host == invocation.host]
-            claim = choose_claim(invocation, claims, [launcher for launcher in local if launcher.alive])
+            local = [
+                one.invocation.launcher for one in claims if one.invocation.host == invocation.host
+            ]
+            claim = choose_claim(
+                invocation, claims, [launcher for launcher in local if launcher.alive]
+            )
             if claim in claims:
                 return claim
             _write_claim(path, claim, overwrite=False)
@@ -184,22 +223,37 @@ class JobNamer:
     def _describe_unfinished_run(self, own_name: str) -> str | None:
         """Return a notice about the latest other job of this command that has stopped and can be resumed."""
         markers = (self._home.root / "jobs").glob(f"*/{self._marker}")
-        for job in sorted((JobDirectory(marker.parent) for marker in markers), key=lambda job: -job.used):
+        for job in sorted(
+            (JobDirectory(marker.parent) for marker in markers), key=lambda job: -job.used
+        ):
             if job.name == own_name or job.claimed():
                 continue
             for listed in list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0):
                 if listed.manifest is not None:
                     return (
-                        f"starting at step 0, but an unfinished run of this command has a checkpoint at step "
-                        f"{listed.manifest.step}; to resume that run, add --job {job.name}"
+                        "starting at step 0, but an unfinished run of this command has a "
+                        f"checkpoint at step {listed.manifest.step}; to resume that run, add "
+                        f"--job {job.name}"
                     )
         return None
 
 
 def _encode_command(settings: Settings, script: Script) -> bytes:
-    """Serialize what determines the training. Sizes and addresses are omitted, because a requeue can change them."""
-    command = [str(Path.cwd()), script.target, script.args, settings.mode, settings.job.seed, settings.job.slots]
-    return json.dumps([*command, settings.checkpoint.init_from, settings.checkpoint.checkpoint_dir]).encode()
+    """Serialize what determines the training.
+
+    Sizes and addresses are omitted, because a requeue can change them.
+    """
+    command = [
+        str(Path.cwd()),
+        script.target,
+        script.args,
+        settings.mode,
+        settings.job.seed,
+        settings.job.slots,
+    ]
+    return json.dumps(
+        [*command, settings.checkpoint.init_from, settings.checkpoint.checkpoint_dir]
+    ).encode()
 
 
 def _write_claim(path: StoragePath, claim: Claim, *, overwrite: bool) -> None:

@@ -1,14 +1,14 @@
 """Runs `reknit run` on one node, from the submission of the job to the exit of the last process.
 
-The launcher connects to a broker, requests or joins a run, starts the services and the agent, waits for the agent to
-exit, and prints a summary.
+The launcher connects to a broker, requests or joins a run, starts the services and the agent, waits
+for the agent to exit, and prints a summary.
 
-The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or SIGTERM kills all
-processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless `--signals-to-handle` lists them.
-SIGHUP is ignored in ring mode and under nohup.
+The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or
+SIGTERM kills all processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless
+`--signals-to-handle` lists them. SIGHUP is ignored in ring mode and under nohup.
 
-No process outlives the launcher. The kernel kills its children when it exits, and as a subreaper it adopts and kills
-orphaned descendants.
+No process outlives the launcher. The kernel kills its children when it exits, and as a subreaper it
+adopts and kills orphaned descendants.
 """
 
 from __future__ import annotations
@@ -102,9 +102,11 @@ from .user_script import find
 
 LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
-_QUIET_POLL_INTERVAL = 2.0  # Replaces it in restart mode, which has no progress bar, until a stop is requested.
+# Replaces it in restart mode, which has no progress bar, until a stop is requested.
+_QUIET_POLL_INTERVAL = 2.0
 _STORAGE_CHECK_INTERVAL = 5.0
-_STARTUP_SECONDS = 10.0  # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
+# Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
+_STARTUP_SECONDS = 10.0
 _FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
 _MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
@@ -144,11 +146,14 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
         at = locate_control_plane(settings, home, directory, meeting)
         key = key_for(home, at, directory.name)
         if key is not None:
-            os.umask(0o077)  # Make checkpoints, cached data and logs private. Child processes inherit this.
+            # Make checkpoints, cached data and logs private. Child processes inherit this.
+            os.umask(0o077)
         directory.make()
         screen = Screen()
         try:
-            order = build_launch_spec(settings, flags, found, directory, secret=secret, key=key, meeting=meeting)
+            order = build_launch_spec(
+                settings, flags, found, directory, secret=secret, key=key, meeting=meeting
+            )
             launch = Launch(namer.apply_to(order), directory, at, screen)
             namer.record_start(directory)
             code = asyncio.run(launch.run())
@@ -156,7 +161,8 @@ def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
             return code
         finally:
             screen.close()
-            # If no run started, `reknit status` must not find a job. Another node may share the directory, though.
+            # If no run started, `reknit status` must not find a job. Another node may share the
+            # directory, though.
             if unknown and not (launch and launch.has_joined_run) and not directory.controlled:
                 shutil.rmtree(directory.path, ignore_errors=True)
 
@@ -165,7 +171,11 @@ class Launch:
     """The lifecycle of one `reknit run` command."""
 
     def __init__(
-        self, order: LaunchSpec, directory: JobDirectory, plane_at: ControlPlaneLocation, screen: Screen
+        self,
+        order: LaunchSpec,
+        directory: JobDirectory,
+        plane_at: ControlPlaneLocation,
+        screen: Screen,
     ) -> None:
         self._order = order
         self._directory = directory
@@ -173,7 +183,9 @@ class Launch:
         self._screen = screen
         self._node = order.node
         self._spec = order.spec
-        self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change, self._on_agent_output)
+        self._supervisor = process_supervisor.ProcessSupervisor(
+            self._on_process_change, self._on_agent_output
+        )
         self._plane = ControlPlane(
             plane_at.directory,
             directory,
@@ -187,12 +199,16 @@ class Launch:
         self._observer = Observer(order.job, screen, self._plane, order.here.grace)
         self._submitted = False
         self._lease: TermLease | None = None
-        self._log_has_run = asyncio.Event()  # Set when the current event log has opened any run of the job.
-        self._notices = PreemptionWatcher(order.here.preempt_file, order.here.preempt_url, self._notify)
+        # Set when the current event log has opened any run of the job.
+        self._log_has_run = asyncio.Event()
+        self._notices = PreemptionWatcher(
+            order.here.preempt_file, order.here.preempt_url, self._notify
+        )
         self._notice = ""  # The preemption notice, if one was received.
         self._notice_came_first = False  # Whether the notice arrived before any stop signal.
         self._signals: list[int] = []
-        self._stop_requested = asyncio.Event()  # Set by the first stop signal, preemption notice or fatal error.
+        # Set by the first stop signal, preemption notice or fatal error.
+        self._stop_requested = asyncio.Event()
         self._work: asyncio.Task[str] | None = None
         self._background = Tasks()
         self._claims = contextlib.ExitStack()
@@ -208,8 +224,14 @@ class Launch:
 
     async def run(self) -> int:
         """Submit or join the job, supervise this node's processes until they exit, and return the exit code."""
-        handled = {*self._order.ranks.stop_signals, *process_supervisor.USER_SIGNALS, signal.SIGHUP, signal.SIGQUIT}
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # The launcher was started with nohup.
+        handled = {
+            *self._order.ranks.stop_signals,
+            *process_supervisor.USER_SIGNALS,
+            signal.SIGHUP,
+            signal.SIGQUIT,
+        }
+        # The launcher was started with nohup.
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
             handled.remove(signal.SIGHUP)
         process_supervisor.become_supervisor(self._on_signal)
         for number in handled:
@@ -236,7 +258,8 @@ class Launch:
         bus = self._bus = await self._connect()
         if self._at.endpoint is not None:
             await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
-        await self._plane.serve(("membership",))  # The other services would compete with its startup.
+        # The other services would compete with its startup.
+        await self._plane.serve(("membership",))
         self._background.start(self._plane.watch(bus, self._record_processes))
         while True:
             entry = await self._enter(bus)
@@ -252,15 +275,21 @@ class Launch:
         if outcome == "completed":
             await self._lease.record_completion()
         await self._observer.find_unannounced_checkpoint()
-        interrupted = outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
-        self._ended = summarize_outcome(self._observer.status, "stopped" if interrupted else outcome)
+        interrupted = (
+            outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
+        )
+        self._ended = summarize_outcome(
+            self._observer.status, "stopped" if interrupted else outcome
+        )
         await self._close(bus, outcome, reason)
         return outcome
 
     @property
     def _broker_key(self) -> str:
         meeting = self._at.meeting
-        return broker_key(self._plane.endpoint.url if meeting is None else f"nats://{meeting.rendezvous}")
+        return broker_key(
+            self._plane.endpoint.url if meeting is None else f"nats://{meeting.rendezvous}"
+        )
 
     async def _enter(self, bus: Bus) -> Entry:
         """Wait until the membership service has opened a run for this node."""
@@ -275,7 +304,9 @@ class Launch:
         )
         async with Tasks() as tasks:
             entering = tasks.start(submission.enter())
-            await asyncio.wait({entering, tasks.start(self._stop_requested.wait())}, return_when="FIRST_COMPLETED")
+            await asyncio.wait(
+                {entering, tasks.start(self._stop_requested.wait())}, return_when="FIRST_COMPLETED"
+            )
             if self._fatal:
                 raise RunFailed(self._fatal)
         entry: Entry = entering.result()  # After a stop signal, this raises `CancelledError`.
@@ -285,8 +316,12 @@ class Launch:
         return entry
 
     async def _take_part_in(self, bus: Bus, entry: Entry) -> bool:
-        """Run this node's agent. Return False if the run never started, because another one had precedence."""
-        if self._spec.transport != self._order.spec.transport:  # A joining node uses the run's transport.
+        """Run this node's agent.
+
+        Return False if the run never started, because another one had precedence.
+        """
+        # A joining node uses the run's transport.
+        if self._spec.transport != self._order.spec.transport:
             await check_transport(self._spec.transport, self._node)
         is_first_run = not self._submitted
         self._submitted = True
@@ -306,9 +341,12 @@ class Launch:
         bus.on_disconnect.append(lease.renew_now)
         if bus.event_log_id != entry.event_log:
             register()
-        # The launcher that runs the broker must know whether the workers of other nodes are still leaving.
+        # The launcher that runs the broker must know whether the workers of other nodes are still
+        # leaving.
         areas = None if self._plane.ours else subscriptions.for_launcher(self._spec.mode)
-        subscription = await bus.follow(self._on_event, job=self._order.job, areas=areas, abridged=True)
+        subscription = await bus.follow(
+            self._on_event, job=self._order.job, areas=areas, abridged=True
+        )
         self._observer.is_abridged = subscription.is_abridged
         self._observer.live = True
         await lease.wait_for_claim()
@@ -332,7 +370,9 @@ class Launch:
     async def _start_helpers(self, bus: Bus) -> None:
         """Start the processes and tasks that accompany the agent."""
         workers = count_node_workers(self._spec, self._order.spec.nproc_per_node)
-        if warning := oversubscription_warning(workers, usable_cores(), psutil.virtual_memory().available):
+        if warning := oversubscription_warning(
+            workers, usable_cores(), psutil.virtual_memory().available
+        ):
             self._notify(warning, True)
         if warning := environment.configuration_warning(os.environ):
             self._notify(warning, True)
@@ -352,7 +392,9 @@ class Launch:
         if isinstance(event, RunRefused) and event.run == self._spec.run:
             self._fatal = event.reason
             self._stop_requested.set()
-        if self._observer.live and isinstance(event, JobSubmitted | JobFinished | JobStopRequested | CheckpointFailed):
+        if self._observer.live and isinstance(
+            event, JobSubmitted | JobFinished | JobStopRequested | CheckpointFailed
+        ):
             self._renew_lease()
 
     def _renew_lease(self) -> None:
@@ -360,9 +402,17 @@ class Launch:
             self._lease.renew_now()
 
     def _lease_state(self, bus: Bus) -> LeaseState:
-        if self._stop_requested.is_set() or self._observer.over.is_set() or self._observer.status.stopping:
+        if (
+            self._stop_requested.is_set()
+            or self._observer.over.is_set()
+            or self._observer.status.stopping
+        ):
             return "stopping"
-        return "running" if bus.connected and bus.event_log_id == self._observer.event_log else "disconnected"
+        return (
+            "running"
+            if bus.connected and bus.event_log_id == self._observer.event_log
+            else "disconnected"
+        )
 
     def _on_new_log(self, bus: Bus) -> None:
         bus.discard_unsent()
@@ -370,11 +420,16 @@ class Launch:
         self._background.start(self._register_run(bus, self._observer.memory, bus.event_log_id))
 
     async def _register_run(self, bus: Bus, memory: RunRemembered, event_log: str) -> None:
-        """Register this node's run with a new event log. A node that is leaving gives way to a resubmission."""
+        """Register this node's run with a new event log.
+
+        A node that is leaving gives way to a resubmission.
+        """
         spec = memory.spec
         decision = registration(await read_own_record(spec, self._order.job), spec)
         if decision == "defer" and not self._log_has_run.is_set():
-            self._notify(f"waiting for a node with a more recent state of run {spec.run} to reconnect", False)
+            self._notify(
+                f"waiting for a node with a more recent state of run {spec.run} to reconnect", False
+            )
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._log_has_run.wait(), spec.join_timeout or JOIN_TIMEOUT)
         is_leaving = self._stop_requested.is_set() or self._observer.over.is_set()
@@ -384,18 +439,27 @@ class Launch:
         if decision != "completed":
             bus.post(self._order.job, memory)
         elif self._observer.event_log != event_log:  # Otherwise, the new log reports the end.
-            self._fatal = f"the other nodes completed run {spec.run} while this node was disconnected"
+            self._fatal = (
+                f"the other nodes completed run {spec.run} while this node was disconnected"
+            )
             self._stop_requested.set()
 
     def _request_end(self, bus: Bus) -> None:
         """Request the end of a run whose term is over, from the event log that controlled it in that term."""
-        if bus.connected and bus.event_log_id == self._observer.event_log and not self._observer.over.is_set():
-            request = RunEndRequested(run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True)
+        if (
+            bus.connected
+            and bus.event_log_id == self._observer.event_log
+            and not self._observer.over.is_set()
+        ):
+            request = RunEndRequested(
+                run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
+            )
             bus.post(self._order.job, request, id=f"superseded/{request.run}")
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
-        meeting, source = self._at.meeting, f"{LAUNCHER}/{self._node}"
+        meeting = self._at.meeting
+        source = f"{LAUNCHER}/{self._node}"
         if meeting is not None:
             bus = await rendezvous.connect(meeting, self._plane, source)
         else:
@@ -403,7 +467,9 @@ class Launch:
                 self._plane.use(self._at.endpoint)
             else:
                 await self._plane.start_or_join("run", host=self._at.host, port=self._at.port)
-            bus = await Bus.connect(self._plane.endpoint.acting_as("", self._order.job), source=source, timeout=5.0)
+            bus = await Bus.connect(
+                self._plane.endpoint.acting_as("", self._order.job), source=source, timeout=5.0
+            )
         if not self._plane.ours:
             self._directory.save_endpoint(self._plane.endpoint)
         return bus
@@ -422,9 +488,14 @@ class Launch:
 
     async def _report_finished_run(self, bus: Bus, end: JobFinished) -> None:
         """Print the outcome of a run that finished before this node joined it."""
-        await bus.read(self._observer.on_event, job=self._order.job, areas=_SUMMARY_AREAS, abridged=True)
+        await bus.read(
+            self._observer.on_event, job=self._order.job, areas=_SUMMARY_AREAS, abridged=True
+        )
         how = "completed" if end.outcome == "completed" else "finished"
-        message = f"run {end.run} of job {self._order.job} {how} before this node joined, so there is nothing to do"
+        message = (
+            f"run {end.run} of job {self._order.job} {how} before this node joined, so there is "
+            "nothing to do"
+        )
         self._screen.note(f"{message}; add --resume never to train again from step 0", "")
         for text, color in final_summary(
             RunSummary(end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures)
@@ -433,7 +504,11 @@ class Launch:
 
     async def _reply_with_run(self, _request: bytes) -> bytes:
         abandons = bool(self._signals) and self._observer.status.mode != "ring"
-        return b"" if abandons or self._observer.status.finished is not None else self._spec.run.encode()
+        return (
+            b""
+            if abandons or self._observer.status.finished is not None
+            else self._spec.run.encode()
+        )
 
     @property
     def _address(self) -> str:
@@ -471,7 +546,8 @@ class Launch:
             return True
         if not self._plane.ours and not self._observer.has_joined and self._unreached.ended(code):
             return True
-        if code == MISSING_NODES_EXIT_CODE:  # Only the agent knows whether a ring still trains without the broker.
+        # Only the agent knows whether a ring still trains without the broker.
+        if code == MISSING_NODES_EXIT_CODE:
             if not self._observer.status.stopping:
                 self._give_up_on_broker(self._spec.join_timeout)
             return True
@@ -486,7 +562,8 @@ class Launch:
         """Return the error that explains why this node could not join the job, or None if there was no such error."""
         if self._rejection_code == Unauthorized.exit_code:
             return Unauthorized(
-                f"the broker {self._plane.endpoint.url} rejected the credentials of node {self._node!r}",
+                f"the broker {self._plane.endpoint.url} rejected the credentials of node "
+                f"{self._node!r}",
                 hint="check the user name and password, or the credentials file, passed to --nats",
             )
         if self._rejection_code:
@@ -494,8 +571,8 @@ class Launch:
             return UsageError(message, hint="choose a different name for this node with --node")
         if self._unreached.gone:
             return ControlPlaneUnreachable(
-                f"the broker {self._plane.endpoint.url} became unreachable before this node joined job "
-                f"{self._order.job}",
+                f"the broker {self._plane.endpoint.url} became unreachable before this node "
+                f"joined job {self._order.job}",
                 hint="the job has probably just finished; if not, run the command again",
             )
         return None
@@ -509,31 +586,44 @@ class Launch:
             is_starting = time.monotonic() - self._started < _STARTUP_SECONDS
             if self._spec.mode == "ring" or is_starting or stopping.done() or not bus.connected:
                 # Wake up in phase with the heartbeats.
-                await asyncio.wait({end}, timeout=_POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL)
+                await asyncio.wait(
+                    {end}, timeout=_POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL
+                )
             else:
                 wakers: set[asyncio.Future[Any]] = {end, stopping}
-                await asyncio.wait(wakers, timeout=_QUIET_POLL_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(
+                    wakers, timeout=_QUIET_POLL_INTERVAL, return_when=asyncio.FIRST_COMPLETED
+                )
             self._observer.show()
             await self._observer.subscribe_heartbeats(bus)
             if self._signals and not stop_requested_at:
                 stop_requested_at = time.monotonic()
                 await self._leave(bus)
-            elif stop_requested_at and time.monotonic() - stop_requested_at > 2 * self._order.here.grace + _MARGIN:
-                self._notify("the agent did not exit in time; killing all processes on this node", True)
+            elif (
+                stop_requested_at
+                and time.monotonic() - stop_requested_at > 2 * self._order.here.grace + _MARGIN
+            ):
+                self._notify(
+                    "the agent did not exit in time; killing all processes on this node", True
+                )
                 self._supervisor.kill()
             if bus.connected:
                 connected_at = time.monotonic()
             needs_embedded_broker = self._at.endpoint is None and self._spec.mode != "ring"
             timeout = self._order.spec.join_timeout
             is_superseded = self._lease is not None and self._lease.is_superseded
-            if (needs_embedded_broker or is_superseded) and 0 < timeout < time.monotonic() - connected_at:
+            if (
+                needs_embedded_broker or is_superseded
+            ) and 0 < timeout < time.monotonic() - connected_at:
                 self._give_up_on_broker(timeout)
             if self._fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 stop_requested_at = stop_requested_at or time.monotonic()
 
     def _give_up_on_broker(self, timeout: float) -> None:
-        address = self._plane.endpoint.url if self._at.meeting is None else self._at.meeting.rendezvous
+        address = (
+            self._plane.endpoint.url if self._at.meeting is None else self._at.meeting.rendezvous
+        )
         self._fatal = f"the broker at {address} was unreachable for {timeout:g} s"
         self._has_lost_broker = True
 
@@ -553,14 +643,17 @@ class Launch:
                 await asyncio.sleep(_STORAGE_CHECK_INTERVAL)
             if self._plane.storage_problem is None:
                 wait = StorageWait(time.monotonic())
-        self._fatal = f"{self._plane.storage_problem}, and the job has not trained for {STORAGE_TIMEOUT:g} s"
+        self._fatal = (
+            f"{self._plane.storage_problem}, and the job has not trained for {STORAGE_TIMEOUT:g} s"
+        )
         self._stop_requested.set()
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
         notice = await self._notices.wait()
         if not self._signals:
-            self._notice, self._notice_came_first = notice, True
+            self._notice = notice
+            self._notice_came_first = True
             self._signals.append(signal.SIGTERM)
             self._stop_requested.set()
 
@@ -573,7 +666,9 @@ class Launch:
         self._observer.is_leaving = True
         self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
-        self._supervisor.signal(AGENT, self._signals[0] if self._observer.has_joined else signal.SIGTERM)
+        self._supervisor.signal(
+            AGENT, self._signals[0] if self._observer.has_joined else signal.SIGTERM
+        )
         self._notice = self._notice or await self._notices.poll()
         if self._notice and self._observer.has_joined:  # Record the reason for the other nodes.
             bus.post(self._order.job, DrainRequested(target=self._node, reason=self._notice))
@@ -581,20 +676,39 @@ class Launch:
         again = "" if self._notice_came_first else " again"
         within = f"up to {self._order.here.grace:g} s; press Ctrl-C{again} to stop immediately"
         if self._observer.status.mode != "ring":
-            rest = "; any nodes that remain restart their ranks when enough nodes are available" if others else ""
+            rest = (
+                "; any nodes that remain restart their ranks when enough nodes are available"
+                if others
+                else ""
+            )
             if others and self._plane.ours:
                 rest += " and the broker, which runs on this node, is reachable"
-            limit = f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now kills them"
-            self._notify(f"{self._stop_reason}: stopping the ranks on this node ({limit}){rest}", False)
+            limit = (
+                f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now "
+                "kills them"
+            )
+            self._notify(
+                f"{self._stop_reason}: stopping the ranks on this node ({limit}){rest}", False
+            )
         elif len(others) >= self._spec.min_nodes:
             if self._plane.ours:
-                self._notify("this node runs the broker, so no other node can join until it is started again", True)
+                self._notify(
+                    "this node runs the broker, so no other node can join until it is started "
+                    "again",
+                    True,
+                )
             self._notify(
-                f"{self._stop_reason}: draining this node; training continues on {', '.join(others)} ({within})", False
+                f"{self._stop_reason}: draining this node; training continues on "
+                f"{', '.join(others)} ({within})",
+                False,
             )
         else:
-            rest = f"; training pauses on {', '.join(others)} until more nodes join" if others else ""
-            self._notify(f"{self._stop_reason}: saving a checkpoint and stopping{rest} ({within})", False)
+            rest = (
+                f"; training pauses on {', '.join(others)} until more nodes join" if others else ""
+            )
+            self._notify(
+                f"{self._stop_reason}: saving a checkpoint and stopping{rest} ({within})", False
+            )
 
     async def _others(self, bus: Bus) -> set[str]:
         # Only `worker.started` shows that a lost node has returned.
@@ -624,9 +738,14 @@ class Launch:
         if others and self._fatal:
             return "failed", f"{self._fatal}; the job may continue on {', '.join(sorted(others))}"
         if others and code == 0 and await self._are_all_stopping(bus, others):
-            return "stopped", self._stop_reason or self._observer.status.stopping or "all nodes have left"
+            return (
+                "stopped",
+                self._stop_reason or self._observer.status.stopping or "all nodes have left",
+            )
         if others:
-            return ("drained" if code == 0 else "failed"), f"the job continues on {', '.join(sorted(others))}"
+            return (
+                "drained" if code == 0 else "failed"
+            ), f"the job continues on {', '.join(sorted(others))}"
         return self._outcome_of_last_node(code)
 
     def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
@@ -641,7 +760,10 @@ class Launch:
             agent_left=self._observer.agent_left,
         )
         if unresponsive := nodes_that_may_continue(self._observer.status, end, self._node):
-            reason = f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not respond"
+            reason = (
+                f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not "
+                "respond"
+            )
             return ("failed" if end.outcome == "failed" else "drained"), reason
         return end.outcome, end.reason
 
@@ -653,7 +775,8 @@ class Launch:
             return bool(self._signals) and self._observer.all_leaving(nodes)
 
         async def stays(node: str) -> bool:
-            with contextlib.suppress(ControlPlaneUnreachable):  # The node has exited in the meantime.
+            # The node has exited in the meantime.
+            with contextlib.suppress(ControlPlaneUnreachable):
                 return bool(await bus.request(run_service(self._order.job), node, timeout=1.0))
             return False
 
@@ -672,11 +795,23 @@ class Launch:
         proof = await verify_ledger(bus, self._order.job, self._notify) if readable else None
         await bus.flush(2.0)
         self._screen.status("")
-        seen, seconds = self._observer, time.monotonic() - self._started
-        ending = RunSummary(outcome, reason, seconds, seen.status, seen.failures, proof, self._agent_code, self._fatal)
+        seen = self._observer
+        seconds = time.monotonic() - self._started
+        ending = RunSummary(
+            outcome,
+            reason,
+            seconds,
+            seen.status,
+            seen.failures,
+            proof,
+            self._agent_code,
+            self._fatal,
+        )
         summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
         summary += loss_spike_advice(seen.status, lambda flags: repeat_command(self._order, flags))
-        summary += numerical_fault_advice(seen.status, lambda flags: repeat_command(self._order, flags))
+        summary += numerical_fault_advice(
+            seen.status, lambda flags: repeat_command(self._order, flags)
+        )
         goodput = goodput_line(await seen.complete_timeline(bus), seen.status)
         # People and schedulers look for the cause of a failure at the end of the output.
         for text, color in [*goodput, *summary] if outcome == "failed" else [*summary, *goodput]:
@@ -685,7 +820,9 @@ class Launch:
     async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:
         """Keep the local broker running while other nodes are still exiting."""
         may_be_saving = outcome in {"drained", "stopped"}
-        deadline = time.monotonic() + (max(self._order.here.grace, _LINGER) if may_be_saving else _LINGER)
+        deadline = time.monotonic() + (
+            max(self._order.here.grace, _LINGER) if may_be_saving else _LINGER
+        )
         while time.monotonic() < deadline and (others := await self._others(bus)):
             if outcome == "drained" and not self._observer.all_leaving(others):
                 return  # The other nodes wait for a replacement of this node.
@@ -715,7 +852,8 @@ class Launch:
             outcome,
             agent_code=self._agent_code,
             stop_signal=self._signals[0] if self._signals else None,
-            has_timed_out=self._has_lost_broker or (finished is not None and finished.missing_nodes),
+            has_timed_out=self._has_lost_broker
+            or (finished is not None and finished.missing_nodes),
             is_dismissed=self._observer.was_removed or (left is not None and left.done),
         )
         return exit_code(end)
@@ -730,9 +868,12 @@ class Launch:
                 self._supervisor.signal(AGENT, number)
             return
         if self._signals and number not in (signal.SIGINT, signal.SIGTERM):
-            return  # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace period.
+            # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace
+            # period.
+            return
         if self._notice_came_first and number == signal.SIGTERM:
-            return  # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
+            # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
+            return
         self._signals.append(number)
         self._stop_requested.set()
         if len(self._signals) > 1:
@@ -774,9 +915,16 @@ class Launch:
         )
         state_files.writer.submit(lambda: self._write_run_file(run, self._spec.checkpoint_dir))
 
-    def _write_run_file(self, run: NodeRun | None, checkpoint_dir: str = "", *, ended: str = "") -> None:
-        """Update or remove this node's entry in run.json. Training does not need the file, so a failure only warns."""
+    def _write_run_file(
+        self, run: NodeRun | None, checkpoint_dir: str = "", *, ended: str = ""
+    ) -> None:
+        """Update or remove this node's entry in run.json.
+
+        Training does not need the file, so a failure only warns.
+        """
         try:
             self._directory.note(run, self._node, checkpoint_dir, ended=ended)
         except (UsageError, OSError) as error:
-            self._notify(f"{error}; `reknit status` may show outdated processes for this node", True)
+            self._notify(
+                f"{error}; `reknit status` may show outdated processes for this node", True
+            )

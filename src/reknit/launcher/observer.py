@@ -53,8 +53,10 @@ from .progress import (
 )
 
 _LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
-_RESTART_MODE_LOG_INTERVAL = 60.0  # The same in restart mode, where the lines interrupt the output of the script.
-_STARTUP_NOTICE_DELAY = 10.0  # Seconds after which a run that is still starting gets a progress line.
+# The same in restart mode, where the lines interrupt the output of the script.
+_RESTART_MODE_LOG_INTERVAL = 60.0
+# Seconds after which a run that is still starting gets a progress line.
+_STARTUP_NOTICE_DELAY = 10.0
 _DASHBOARD_CHECK_INTERVAL = 5.0
 _TIMELINE_TIMEOUT = 3.0  # Seconds for which the summary of a run waits for the whole event log.
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
@@ -67,21 +69,26 @@ class Observer:
         self.status = Status(job)
         self.failures = Failures()
         self.timeline = Timeline()
-        self.is_abridged = False  # Whether `timeline` lacks periodic events from before this launcher started.
+        # Whether `timeline` lacks periodic events from before this launcher started.
+        self.is_abridged = False
         self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
         self.has_joined = False  # Whether this node's agent has joined the job.
-        self.was_removed = False  # Whether an operator made the latest request to drain a part of this node.
-        self.is_leaving = False  # Whether this node has received a signal, and therefore waits for no other node.
+        # Whether an operator made the latest request to drain a part of this node.
+        self.was_removed = False
+        # Whether this node has received a signal, and therefore waits for no other node.
+        self.is_leaving = False
         self.over = asyncio.Event()
         self.live = False  # False while past events are replayed, which are not displayed.
         self.memory = RunRemembered(spec=JobSubmitted(run="", script=""))
-        self.event_log = ""  # The incarnation of the latest event log that has opened this node's run.
+        # The incarnation of the latest event log that has opened this node's run.
+        self.event_log = ""
         self.node = ""
         self._has_next_run = False
         self._screen = screen
         self._plane = plane
         self._grace = grace
-        self._exceeds_grace = False  # Whether the latest checkpoint took longer than the grace period.
+        # Whether the latest checkpoint took longer than the grace period.
+        self._exceeds_grace = False
         self._heartbeats_of: set[str] = set()
         self._moved = False  # Whether a step was committed after this launcher started.
         self._dashboard = ""
@@ -131,11 +138,15 @@ class Observer:
             if not opens_own_run:
                 return
             self._begin_log(received.event_log)
-            self._screen.note(f"the broker has a new event log; run {self.spec.run} continues without its history")
+            self._screen.note(
+                f"the broker has a new event log; run {self.spec.run} continues without its history"
+            )
         before = self.status
         self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
         self.failures.observe(event)
-        self.timeline = report_reducer.apply_event(self.timeline, event, self.status, received.stored)
+        self.timeline = report_reducer.apply_event(
+            self.timeline, event, self.status, received.stored
+        )
         if self.status.run == self.spec.run:
             self.memory = remember(self.memory, event)
             if self.status.finished is not None:
@@ -152,15 +163,23 @@ class Observer:
         self._moved = self._moved or isinstance(event, StepsCommitted)
         if isinstance(event, AgentJoined) and event.node == self.node:
             self.has_joined = True
-        if isinstance(event, AgentLeft) and event.node == self.node and not event.arrival:  # The agent published it.
+        # The agent published it.
+        if isinstance(event, AgentLeft) and event.node == self.node and not event.arrival:
             self.agent_left = event
-        if isinstance(event, CheckpointFailed) and self.status.saving.failures == before.saving.failures:
+        if (
+            isinstance(event, CheckpointFailed)
+            and self.status.saving.failures == before.saving.failures
+        ):
             return  # Another writer already reported this failure, or it is not a real failure.
-        if self._is_routine(event, before) or (isinstance(event, ReductionSelected) and event.run != self.spec.run):
+        if self._is_routine(event, before) or (
+            isinstance(event, ReductionSelected) and event.run != self.spec.run
+        ):
             return
         awaiting = event.awaiting if isinstance(event, WorldChanged) else ""
         awaited = self._awaited.should_print(awaiting, time.monotonic())
-        if isinstance(event, WorkerLeasing) and (message := describe_resumed(before.leases, self.status.leases)):
+        if isinstance(event, WorkerLeasing) and (
+            message := describe_resumed(before.leases, self.status.leases)
+        ):
             self._screen.note(message, "yellow")
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
@@ -174,7 +193,9 @@ class Observer:
 
     def _on_drain(self, event: DrainRequested) -> None:
         # A worker's ID consists of its node's name and a number.
-        is_own_worker = event.target not in self.status.nodes and event.target.rpartition("-")[0] == self.node
+        is_own_worker = (
+            event.target not in self.status.nodes and event.target.rpartition("-")[0] == self.node
+        )
         if event.target == self.node or is_own_worker:
             self.was_removed = not (event.alert or event.replace)
 
@@ -184,7 +205,12 @@ class Observer:
             return not before.saving.failures
         if isinstance(event, WorldChanged) and event.generation < self.spec.generation_base:
             return True
-        if isinstance(event, WorldChanged) and event.mode == "restart" and event.awaiting and self.is_leaving:
+        if (
+            isinstance(event, WorldChanged)
+            and event.mode == "restart"
+            and event.awaiting
+            and self.is_leaving
+        ):
             return True
         if not isinstance(event, WorldChanged) or self._has_started:
             return False
@@ -197,7 +223,10 @@ class Observer:
             self._screen.note(MODE_LINES[self.status.mode])
 
     async def subscribe_heartbeats(self, bus: Bus) -> None:
-        """Subscribe to heartbeats. In a large job, subscribe only to this node's workers, to limit the message rate."""
+        """Subscribe to heartbeats.
+
+        In a large job, subscribe only to this node's workers, to limit the message rate.
+        """
         if self.spec.mode != "ring":
             await self._subscribe_while_line_is_due(bus)
             return
@@ -214,7 +243,9 @@ class Observer:
         """Receive this node's heartbeats only until the next progress line is printed, which saves wakeups."""
         is_due = time.monotonic() >= self._next_sample_at
         if is_due and self._sampling is None and bus.connected:
-            self._sampling = await bus.subscribe_heartbeats(self._log_sample, job=self.status.job, member=self.node)
+            self._sampling = await bus.subscribe_heartbeats(
+                self._log_sample, job=self.status.job, member=self.node
+            )
         elif not is_due and self._sampling is not None:
             await self._sampling.stop()
             self._sampling = None
@@ -226,7 +257,8 @@ class Observer:
         self._next_sample_at = now + _RESTART_MODE_LOG_INTERVAL
         if not isinstance(heartbeat, NodeHeartbeat) or heartbeat.progress is None:
             return
-        # The status ignores the heartbeats of ranks that are being stopped, and would give the step of their start.
+        # The status ignores the heartbeats of ranks that are being stopped, and would give the step
+        # of their start.
         line = restart_mode_line(dataclasses.replace(self.status, reported=heartbeat.progress))
         if line and line != self._sampled_line:
             self._sampled_line = line
@@ -235,13 +267,17 @@ class Observer:
     def show(self) -> None:
         """Update the progress bar, or print a progress line if one is due."""
         self._show_dashboard()
-        # In restart mode, ranks write directly to the terminal, and may draw their own bars or run a debugger.
+        # In restart mode, ranks write directly to the terminal, and may draw their own bars or run
+        # a debugger.
         if self.status.finished is not None or self.status.mode != "ring":
             self._screen.status("")
             return
-        screen, started = self._screen, self._moved or is_in_progress(self.status)
+        screen = self._screen
+        started = self._moved or is_in_progress(self.status)
         if screen.live:
-            screen.status(progress_bar(self.status, screen.width, started=started, unicode=screen.unicode))
+            screen.status(
+                progress_bar(self.status, screen.width, started=started, unicode=screen.unicode)
+            )
         else:
             screen.status("")
             self._log_progress(started=started)
@@ -262,17 +298,23 @@ class Observer:
         just_started = not self._logged_throughput and has_throughput(self.status)
         if now < self._next_line_at and not just_started:
             return
-        awaiting, progress = missing(self.status), progress_key(self.status, started=started)
-        if self._awaited.should_print(awaiting, now) if awaiting else progress != self._logged_progress:
-            self._logged_progress, self._next_line_at = progress, now + _LOG_INTERVAL
+        awaiting = missing(self.status)
+        progress = progress_key(self.status, started=started)
+        if (
+            self._awaited.should_print(awaiting, now)
+            if awaiting
+            else progress != self._logged_progress
+        ):
+            self._logged_progress = progress
+            self._next_line_at = now + _LOG_INTERVAL
             self._logged_throughput = self._logged_throughput or just_started
             self._screen.note(live_line(self.status, started=started))
 
     async def find_unannounced_checkpoint(self) -> None:
         """Update the job's status with a checkpoint that was saved while the broker was down, if it is the latest.
 
-        Such checkpoints may be missing from the event log, so the checkpoint directory is listed. In restart mode, the
-        same applies to the checkpoint from which the run has resumed.
+        Such checkpoints may be missing from the event log, so the checkpoint directory is listed.
+        In restart mode, the same applies to the checkpoint from which the run has resumed.
         """
         spec = self.spec
         is_ring = self.status.mode == "ring"
@@ -281,14 +323,21 @@ class Observer:
         try:
             listed = await in_thread(list_within, spec.checkpoint_dir, self.status.job)
         except ReknitError as error:
-            self._screen.note(f"failed to list the checkpoints, so the summary may be out of date: {error}", "yellow")
+            self._screen.note(
+                f"failed to list the checkpoints, so the summary may be out of date: {error}",
+                "yellow",
+            )
             return
-        usable = candidates(listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run)
+        usable = candidates(
+            listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run
+        )
         if not usable or (latest := usable[0].manifest) is None:
             return
         saving = self.status.saving
         if latest.run != spec.run:
-            self.status = dataclasses.replace(self.status, saving=dataclasses.replace(saving, restored=latest.step))
+            self.status = dataclasses.replace(
+                self.status, saving=dataclasses.replace(saving, restored=latest.step)
+            )
         elif latest.step > saving.step:
             saving = saving.after_commit(
                 latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
@@ -303,7 +352,9 @@ class Observer:
         if not self._plane.ours and self.spec.max_nodes > 1:
             return None
         try:
-            timeline, status = await asyncio.wait_for(read_timeline(bus, self.status.job), _TIMELINE_TIMEOUT)
+            timeline, status = await asyncio.wait_for(
+                read_timeline(bus, self.status.job), _TIMELINE_TIMEOUT
+            )
         except (TimeoutError, ReknitError):
             return None
         return timeline if status.run == self.status.run else None
@@ -311,4 +362,6 @@ class Observer:
     def all_leaving(self, nodes: set[str]) -> bool:
         """Return whether the given nodes have workers, and all of those workers are leaving or have left the job."""
         workers = [worker for worker in self.status.workers.values() if worker.node in nodes]
-        return bool(workers) and all(worker.state in ("leaving", "finished", *GONE) for worker in workers)
+        return bool(workers) and all(
+            worker.state in ("leaving", "finished", *GONE) for worker in workers
+        )

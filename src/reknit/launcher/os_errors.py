@@ -16,7 +16,9 @@ _HINTS = {
     errno.ENOTSUP: "set REKNIT_HOME to a directory on a local disk that supports file locks",
     errno.EMFILE: "raise the limit on open files, for example with `ulimit -n 4096`",
     errno.ENFILE: "raise the system-wide limit on open files (the sysctl fs.file-max)",
-    errno.EAGAIN: "raise the limit on processes and threads with `ulimit -u`, or the container's pids limit",
+    errno.EAGAIN: (
+        "raise the limit on processes and threads with `ulimit -u`, or the container's pids limit"
+    ),
     errno.ENOMEM: "free some memory, or raise the container's memory limit",
 }
 

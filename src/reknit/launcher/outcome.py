@@ -1,6 +1,7 @@
 """Determines a run's outcome and the root cause of a failure, and formats the final summary.
 
-A broken all-reduce connection is never reported as the root cause, because it only results from a neighbor's exit.
+A broken all-reduce connection is never reported as the root cause, because it only results from a
+neighbor's exit.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ from reknit.job.status.status import CheckpointStatus, Status
 
 _MAX_FOLLOW_UPS = 5
 _NEVER_JOINED = (
-    "each worker ran the whole script independently; to train together, the script must loop over ring.steps(…) "
-    "inside reknit.join()"
+    "each worker ran the whole script independently; to train together, the script must loop "
+    "over ring.steps(…) inside reknit.join()"
 )
 
 
@@ -77,54 +78,87 @@ class Failures:
         match event:
             case JobSubmitted():
                 if lifecycle.is_run_start(event, self._run, over=self.finished is not None):
-                    self._run, self.finished, self.nan_parameter = event.run, None, ""
+                    self._run = event.run
+                    self.finished = None
+                    self.nan_parameter = ""
                     self._mode = event.mode
                     self.all.clear()
                     self._trained.clear()
-            case JobFinished() if lifecycle.is_run_end(event, self._run, over=self.finished is not None):
+            case JobFinished() if lifecycle.is_run_end(
+                event, self._run, over=self.finished is not None
+            ):
                 self.finished = event
             case WorkerFinished():
                 self._trained[event.worker, event.incarnation] = event
                 self.nan_parameter = self.nan_parameter or event.nan_parameter
             case WorkerFailed():
                 self.all.append(
-                    Failure(event.worker, event.incarnation, "", event.error, event.traceback, step=event.step)
+                    Failure(
+                        event.worker,
+                        event.incarnation,
+                        "",
+                        event.error,
+                        event.traceback,
+                        step=event.step,
+                    )
                 )
-            # In restart mode, all ranks may fail in each attempt, and `worker.failed` names the cause.
+            # In restart mode, all ranks may fail in each attempt, and `worker.failed` names the
+            # cause.
             case WorkerExited() if self._mode == "ring" or not self.all:
                 self._exited(event)
             case WorkerRefused() if event.final:
-                self.all.append(Failure(event.worker, event.incarnation, "", f"rejected: {event.reason}"))
+                self.all.append(
+                    Failure(event.worker, event.incarnation, "", f"rejected: {event.reason}")
+                )
             case _:
                 pass
 
     def _exited(self, event: WorkerExited) -> None:
         for i, failure in enumerate(self.all):
             if (failure.worker, failure.incarnation) == (event.worker, event.incarnation):
-                # An exit after an exception is the same failure. It only adds the location of the log file.
+                # An exit after an exception is the same failure. It only adds the location of the
+                # log file.
                 step = failure.step if failure.step >= 0 else event.last_step
-                self.all[i] = dataclasses.replace(failure, node=event.node, log=event.log, step=step)
+                self.all[i] = dataclasses.replace(
+                    failure, node=event.node, log=event.log, step=step
+                )
                 return
         if event.expected or event.code == 0:
             return
-        what = f"killed by signal {-event.code} ({event.signal})" if event.code < 0 else f"exit code {event.code}"
+        what = (
+            f"killed by signal {-event.code} ({event.signal})"
+            if event.code < 0
+            else f"exit code {event.code}"
+        )
         if event.out_of_memory:
             what += ": out of memory"
         # A process cannot write anything about SIGKILL, so its latest output is unrelated.
         output = "" if event.code == -signal.SIGKILL else event.stderr_tail
-        self.all.append(Failure(event.worker, event.incarnation, event.node, what, output, event.log, event.last_step))
+        self.all.append(
+            Failure(
+                event.worker,
+                event.incarnation,
+                event.node,
+                what,
+                output,
+                event.log,
+                event.last_step,
+            )
+        )
 
     @property
     def unsaved_result(self) -> str | None:
         """Why the run fails although training has reached its end, if its final checkpoint was not saved."""
-        return lifecycle.describe_unsaved_result([e.save_error for e in self._trained.values() if not e.interrupted])
+        return lifecycle.describe_unsaved_result(
+            [e.save_error for e in self._trained.values() if not e.interrupted]
+        )
 
     @property
     def root(self) -> Failure | None:
         """The worker failure that is reported as the run's root cause, or None if there is none.
 
-        This is the failure that the `job.finished` event names, or else the earliest one. If training has reached its
-        end, only a failure after the last training step counts.
+        This is the failure that the `job.finished` event names, or else the earliest one. If
+        training has reached its end, only a failure after the last training step counts.
         """
         is_completed = self.finished is not None and self.finished.outcome == "completed"
         if is_completed or self.nan_parameter or self.unsaved_result:
@@ -139,7 +173,10 @@ class Failures:
 
 
 class LocalOutcome(NamedTuple):
-    """What the last node reports if it has not seen the end of its run. This does not end the run."""
+    """What the last node reports if it has not seen the end of its run.
+
+    This does not end the run.
+    """
 
     outcome: Literal["completed", "failed", "stopped"]
     reason: str
@@ -151,7 +188,8 @@ def local_outcome(
     *,
     node: str,
     code: int,
-    stop_reason: str = "",  # The signal name or preemption notice that stopped this launcher, if any.
+    # The signal name or preemption notice that stopped this launcher, if any.
+    stop_reason: str = "",
     fatal: str = "",  # Description of a fatal error in the launcher, if any.
     agent_left: AgentLeft | None = None,  # The event with which the agent left.
 ) -> LocalOutcome:
@@ -165,7 +203,10 @@ def local_outcome(
     signaled = code > 128  # A stop signal made the agent exit without a grace period.
     if code != 0 and not signaled:
         root = failures.root
-        return LocalOutcome("failed", f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}")
+        return LocalOutcome(
+            "failed",
+            f"{root.worker}: {root.what}" if root else f"the agent exited with code {code}",
+        )
     # In restart mode, only the membership service knows if all ranks finished.
     if code == 0 and status.mode == "ring" and _has_finished_work(status, failures, node):
         return LocalOutcome("completed", "all scripts exited")
@@ -190,9 +231,12 @@ def _succeeded_or_left(end: WorkerExited) -> bool:
 def nodes_that_may_continue(status: Status, end: LocalOutcome, node: str) -> list[str]:
     """Return the other nodes that may continue the run, so that `end` applies only to `node`.
 
-    A node that misses a ping may only be busy or reconnecting, so it counts until the event log shows that it has left.
+    A node that misses a ping may only be busy or reconnecting, so it counts until the event log
+    shows that it has left.
     """
-    is_work_done = end.outcome == "completed" and (status.terms is not None or bool(status.leases.current_leases))
+    is_work_done = end.outcome == "completed" and (
+        status.terms is not None or bool(status.leases.current_leases)
+    )
     if end.outcome == "stopped" or is_work_done:
         return []
     return sorted(name for name, other in status.nodes.items() if other.up and name != node)
@@ -203,7 +247,8 @@ async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None])
 
     Returns None if the event log is unreadable or the check takes more than 30 seconds.
     """
-    from reknit.job.ledger import exactly_once  # Imported here because NumPy would slow down startup.
+    # Imported here because NumPy would slow down startup.
+    from reknit.job.ledger import exactly_once
 
     try:
         async with asyncio.timeout(30.0):
@@ -212,8 +257,8 @@ async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None])
             return await asyncio.to_thread(exactly_once.prove, ledger.line())
     except TimeoutError:
         notify(
-            "skipped verifying the sample ledger because the event log is long; run `reknit ledger verify --job "
-            f"{job}`",
+            "skipped verifying the sample ledger because the event log is long; run `reknit "
+            f"ledger verify --job {job}`",
             False,
         )
     except ReknitError:
@@ -225,19 +270,24 @@ async def verify_ledger(bus: Bus, job: str, notify: Callable[[str, bool], None])
 class RunSummary:
     """The information from which the final summary of a run is built."""
 
-    outcome: str  # One of completed, failed, stopped, drained (only this node left) or lost (unknown).
+    # One of completed, failed, stopped, drained (only this node left) or lost (unknown).
+    outcome: str
     reason: str
     seconds: float  # Run time of this launcher; 0 if it had nothing to run.
     status: Status
     failures: Failures
     proof: Proof | None = None  # Result of the ledger verification; None if it was not done.
-    # Exit code of this node's agent. After a completed run, 1 means that the script failed after its last step.
+    # Exit code of this node's agent. After a completed run, 1 means that the script failed after
+    # its last step.
     code: int = 0
     fatal: str = ""  # Description of a fatal error in the launcher, if any.
 
 
 def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
-    """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs. A root cause is listed first."""
+    """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs.
+
+    A root cause is listed first.
+    """
     shown = _ring_mode(ending) if ending.status.mode == "ring" else _restart_mode(ending)
     if ending.outcome != "failed":
         shown += [(f"  {line}", "yellow") for line in ending.status.numerical_faults.summarize()]
@@ -260,29 +310,40 @@ def _ring_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     if ending.reason and ending.outcome != "completed":
         message += f": {ending.reason}"
     if after:
-        message, color = f"training completed, but the script failed afterwards: {job}", "red"
+        message = f"training completed, but the script failed afterwards: {job}"
+        color = "red"
     leases = summary_lines(progress_of(status.leases))
     alone = ending.outcome == "completed" and status.terms is None and not leases
     if alone:
-        message, color = f"{message}: the script exited, but no step was trained in the ring", "yellow"
+        message = f"{message}: the script exited, but no step was trained in the ring"
+        color = "yellow"
     shown.append(_with_resume_checks(ending, message, color))
     if alone:
         shown.append((f"  {_NEVER_JOINED}", "yellow"))
     shown += [(f"  {line}", "") for line in leases]
     if warning := unsaved(status, ending.outcome):
         shown.append((f"  {warning}", "yellow"))
-    proof, checks = ending.proof, []
+    proof = ending.proof
+    checks = []
     if proof is not None and proof.steps:
         checks.append(f"ledger: {proof.text().splitlines()[0]}")
     if status.finished is not None and status.finished.state_hash:
         checks.append(f"state hash {status.finished.state_hash}")
     if checks:
-        shown.append((f"  {'; '.join(checks)}", "red" if proof is not None and proof.steps and not proof.ok else ""))
+        shown.append(
+            (
+                f"  {'; '.join(checks)}",
+                "red" if proof is not None and proof.steps and not proof.ok else "",
+            )
+        )
     return shown
 
 
 def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
-    """Return the summary lines for a run in restart mode. Tracebacks are omitted, because they were printed earlier."""
+    """Return the summary lines for a run in restart mode.
+
+    Tracebacks are omitted, because they were printed earlier.
+    """
     status = ending.status
     restarts = status.world.restarts if status.world is not None else 0
     facts = [f"{ending.seconds:.1f} s"] if ending.seconds else []
@@ -294,7 +355,11 @@ def _restart_mode(ending: RunSummary) -> list[tuple[str, Color]]:
     if ending.outcome == "completed":
         text, color = _with_resume_checks(ending, text, "green")
         return [(text if saved is None else f"{text}; {saved}", color)]
-    shown = [_with_resume_checks(ending, f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow")]
+    shown = [
+        _with_resume_checks(
+            ending, f"{text}: {ending.reason}", "red" if ending.outcome == "failed" else "yellow"
+        )
+    ]
     if saved is not None:
         shown.append((f"  {saved}", ""))
     if status.saving.failures:
@@ -306,7 +371,8 @@ def _with_resume_checks(ending: RunSummary, text: str, color: Color) -> tuple[st
     """Add a resume that differed and the result of `--test-resume` to the line that states the run's outcome."""
     status = ending.status
     ended = ending.outcome in {"completed", "failed", "stopped"}
-    # The line of a run that did not complete already has a reason, which is often the same difference.
+    # The line of a run that did not complete already has a reason, which is often the same
+    # difference.
     checks = summarize_checks(status, ended=ended, detail=ending.outcome == "completed")
     test = decisive_test(status)
     if status.resume_mismatch is not None:
@@ -327,8 +393,13 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     return [(f"  next: {' or '.join(commands)}", "")] if commands else []
 
 
-def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]], str]) -> list[tuple[str, Color]]:
-    """Return the ways to continue a run that a numerical fault has ended. `command` adds flags to the run's command."""
+def numerical_fault_advice(
+    status: Status, command: Callable[[Mapping[str, str]], str]
+) -> list[tuple[str, Color]]:
+    """Return the ways to continue a run that a numerical fault has ended.
+
+    `command` adds flags to the run's command.
+    """
     fault = None if status.finished is None else status.finished.numerical_fault
     if fault is None:
         return []
@@ -336,23 +407,38 @@ def numerical_fault_advice(status: Status, command: Callable[[Mapping[str, str]]
     if fault.skip_steps is not None:
         # A run without a checkpoint starts again, and would forget the steps that it skips already.
         steps = str(status.history.skipped_steps | StepRanges.of([fault.skip_steps]))
-        lines.append(f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`")
-        lines.append("a bad sample returns in each epoch; to avoid that, replace it and keep the dataset's length")
+        lines.append(
+            f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`"
+        )
+        lines.append(
+            "a bad sample returns in each epoch; to avoid that, replace it and keep the "
+            "dataset's length"
+        )
     if fault.good_step:
         lines.append(f"to resume from the last good state after a correction: `{command({})}`")
         lines.append(
-            f"to go back further, add --rollback-to with a step from `reknit checkpoints ls --job {status.job}`"
+            "to go back further, add --rollback-to with a step from `reknit checkpoints ls --job "
+            f"{status.job}`"
         )
     lines.append("if the script handles non-finite values itself, add --on-numerical-fault alert")
     return [(f"  {line}", "") for line in lines]
 
 
-def loss_spike_advice(status: Status, command: Callable[[Mapping[str, str]], str]) -> list[tuple[str, Color]]:
-    """Return the loss spikes of a run and how to undo them. `command` adds flags to the run's command."""
+def loss_spike_advice(
+    status: Status, command: Callable[[Mapping[str, str]], str]
+) -> list[tuple[str, Color]]:
+    """Return the loss spikes of a run and how to undo them.
+
+    `command` adds flags to the run's command.
+    """
     lines: list[tuple[str, Color]] = []
     for spike in most_important(status.loss_spikes):
-        advice = advise_rollback(spike, status.job, command(rollback_flags(status, spike.good_step)))
-        lines.append((f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"))
+        advice = advise_rollback(
+            spike, status.job, command(rollback_flags(status, spike.good_step))
+        )
+        lines.append(
+            (f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow")
+        )
     return lines
 
 
@@ -384,12 +470,23 @@ def goodput_line(timeline: Timeline | None, status: Status) -> list[tuple[str, C
         return []
     runs = f" in {len(report['runs'])} runs" if len(report["runs"]) > 1 else ""
     total = f"{format_duration(report['wall_seconds'])}{runs}{upper_bound_caveat(report)}"
-    return [(f"  goodput: {describe_goodput(report)} of {total} (`reknit report --job {status.job}`)", "")]
+    return [
+        (
+            (
+                f"  goodput: {describe_goodput(report)} of {total} (`reknit report --job "
+                f"{status.job}`)"
+            ),
+            "",
+        )
+    ]
 
 
 def summarize_outcome(status: Status, outcome: str) -> str:
     """Summarize this node's outcome for the list of jobs, for example `interrupted at step 40 of 300`."""
-    word = {"drained": "left", "stopped": "stopped" if status.finished is not None else "interrupted"}
+    word = {
+        "drained": "left",
+        "stopped": "stopped" if status.finished is not None else "interrupted",
+    }
     message = word.get(outcome, outcome)
     if outcome == "completed" or not status.committed:
         return message
@@ -415,7 +512,10 @@ def _facts(ending: RunSummary) -> list[str]:
 
 
 def _describe_saved_steps(ending: RunSummary) -> str | None:
-    """Say which step is saved, how many are not, and how to resume. Returns None if no step is known."""
+    """Say which step is saved, how many are not, and how to resume.
+
+    Returns None if no step is known.
+    """
     status = ending.status
     saved = status.saving.step if status.saving.step >= 0 else status.saving.restored
     reached = _reached_step(status)
@@ -439,7 +539,12 @@ def _reached_step(status: Status) -> int | None:
         return max(status.committed, status.finished.step if status.finished else 0)
     world = status.world
     # A rank reports its last step when it exits.
-    if world is not None and world.members and status.finished is None and status.last_step_in != world.generation:
+    if (
+        world is not None
+        and world.members
+        and status.finished is None
+        and status.last_step_in != world.generation
+    ):
         return None
     return status.reported.step or 0
 
@@ -457,13 +562,23 @@ def _failure(ending: RunSummary) -> list[tuple[str, Color]]:
     same = [failure for failure in secondary_failures if failure.what == root.what]
     if same:
         by_worker = Counter(failure.worker for failure in (root, *same)).most_common()
-        workers = format_names([f"{worker} ({times})" for worker, times in by_worker], _MAX_FOLLOW_UPS)
+        workers = format_names(
+            [f"{worker} ({times})" for worker, times in by_worker], _MAX_FOLLOW_UPS
+        )
         shown.append((f"  occurred {len(same) + 1} times: {workers}", ""))
     rest = Counter(f"{_where(f)}: {f.what}" for f in secondary_failures if f.what != root.what)
     for message, times in list(rest.items())[:_MAX_FOLLOW_UPS]:
         shown.append((f"  then: {message}" + (f" ({times} times)" if times > 1 else ""), "dim"))
     if len(rest) > _MAX_FOLLOW_UPS:
-        shown.append((f"  and {len(rest) - _MAX_FOLLOW_UPS} more, see reknit events --job {ending.status.job}", "dim"))
+        shown.append(
+            (
+                (
+                    f"  and {len(rest) - _MAX_FOLLOW_UPS} more, see reknit events --job "
+                    f"{ending.status.job}"
+                ),
+                "dim",
+            )
+        )
     return shown
 
 
@@ -493,5 +608,8 @@ def _failed(saving: CheckpointStatus) -> str:
 
 def _no_checkpoint_warning(saving: CheckpointStatus, steps: int) -> str:
     if saving.restored >= 0:
-        return f"no checkpoint was written: --resume latest will resume from step {saving.restored} again"
+        return (
+            f"no checkpoint was written: --resume latest will resume from step {saving.restored} "
+            "again"
+        )
     return f"no checkpoint was written: the {steps} steps of this run cannot be resumed"

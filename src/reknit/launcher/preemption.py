@@ -1,8 +1,9 @@
 """Polls a file or a cloud metadata service for a notice that this machine will be preempted.
 
-On AWS, `spot/instance-action` returns HTTP 404 until there is a notice. On Google Cloud, `instance/preempted` and
-`instance/maintenance-event` are polled. On Azure, `scheduledevents` lists the events of all machines in a scale set.
-For any other URL, a response counts as a notice unless it is empty, `0`, `false` or `none`.
+On AWS, `spot/instance-action` returns HTTP 404 until there is a notice. On Google Cloud,
+`instance/preempted` and `instance/maintenance-event` are polled. On Azure, `scheduledevents` lists
+the events of all machines in a scale set. For any other URL, a response counts as a notice unless
+it is empty, `0`, `false` or `none`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ POLL_INTERVAL = 2.0
 """Seconds between polls. Google Cloud gives only 30 seconds of notice."""
 _REQUEST_TIMEOUT = 2.0
 _AZURE_NAME = "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
-_HEADERS = {"Metadata-Flavor": "Google", "Metadata": "true"}  # Each cloud ignores the other's header.
+# Each cloud ignores the other's header.
+_HEADERS = {"Metadata-Flavor": "Google", "Metadata": "true"}
 _AWS = "http://169.254.169.254"
 _GOOGLE = "http://metadata.google.internal/computeMetadata/v1/instance"
 CLOUDS = {
@@ -42,7 +44,10 @@ _AZURE_ACTIONS = {
     "Reboot": "will reboot this machine",
     "Redeploy": "will redeploy this machine",
 }
-"""Azure events that terminate all processes. Freeze is omitted, because it only pauses the machine for seconds."""
+"""Azure events that terminate all processes.
+
+Freeze is omitted, because it only pauses the machine for seconds.
+"""
 _NO_NOTICE = {"", "0", "false", "none", "null"}
 
 
@@ -52,13 +57,17 @@ class PreemptionWatcher:
     Args:
         file: Path whose existence signals preemption. Its first line is used as the reason.
         url: `aws`, `gcp`, `azure` or a URL.
-        notify: Called with a message when the metadata service becomes unreachable or responds again.
+        notify: Called with a message when the metadata service becomes unreachable or responds
+            again.
     """
 
     def __init__(self, file: str, url: str, notify: Callable[[str, bool], None]) -> None:
         if url not in CLOUDS and not url.startswith(("http://", "https://")) and url:
             clouds = ", ".join(CLOUDS)
-            raise UsageError(f"invalid --preempt-url {url}", hint=f"use an http:// or https:// URL, or one of {clouds}")
+            raise UsageError(
+                f"invalid --preempt-url {url}",
+                hint=f"use an http:// or https:// URL, or one of {clouds}",
+            )
         self._file = Path(file).expanduser().absolute() if file else None
         self._urls = CLOUDS.get(url, (url,) if url else ())
         self._notify = notify
@@ -76,7 +85,10 @@ class PreemptionWatcher:
             )
 
     async def wait(self) -> str:
-        """Wait for a preemption notice and return its text. Waits forever if no file or URL is configured."""
+        """Wait for a preemption notice and return its text.
+
+        Waits forever if no file or URL is configured.
+        """
         while not (reason := await self.poll()):  # noqa: ASYNC110 - the sources can only be polled
             await asyncio.sleep(POLL_INTERVAL)
         return reason
@@ -91,7 +103,10 @@ class PreemptionWatcher:
         return ""
 
     async def _poll_file(self, file: Path) -> str:
-        """Check the preemption file. If its file system is slow, a later call returns the result."""
+        """Check the preemption file.
+
+        If its file system is slow, a later call returns the result.
+        """
         reading = self._reading or asyncio.wrap_future(self._reader.call(lambda: _notice_in(file)))
         self._reading = reading
         await asyncio.wait({reading}, timeout=POLL_INTERVAL)
@@ -104,15 +119,21 @@ class PreemptionWatcher:
         try:
             if is_azure(url) and not self._machine:
                 self._machine = _get(urljoin(url, _AZURE_NAME))
-            reason = notice(url, response, self._machine) if (response := _get(url, _token(url))) else ""
+            reason = (
+                notice(url, response, self._machine) if (response := _get(url, _token(url))) else ""
+            )
         except (OSError, HTTPException, *MALFORMED) as error:
             if url not in self._unreachable:
-                self._notify(f"failed to poll {url}, so preemption notices may be missed: {error}", True)
+                self._notify(
+                    f"failed to poll {url}, so preemption notices may be missed: {error}", True
+                )
             self._unreachable.add(url)
             return ""
         if url in self._unreachable:
             self._unreachable.discard(url)
-            self._notify(f"{url} is responding again, so preemption notices will be received", False)
+            self._notify(
+                f"{url} is responding again, so preemption notices will be received", False
+            )
         return reason
 
 
@@ -130,10 +151,15 @@ def _first_line(file: Path) -> str:
 
 
 def _token(url: str) -> Mapping[str, str]:
-    """Return the IMDSv2 token header for an AWS URL. Tokens expire, so a new one is requested each time."""
+    """Return the IMDSv2 token header for an AWS URL.
+
+    Tokens expire, so a new one is requested each time.
+    """
     if not is_aws(url):
         return {}
-    token = _get(urljoin(url, "/latest/api/token"), {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+    token = _get(
+        urljoin(url, "/latest/api/token"), {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT"
+    )
     return {"X-aws-ec2-metadata-token": token}
 
 
@@ -178,7 +204,10 @@ def notice(url: str, response: str, machine: str = "") -> str:
     response = response.strip()
     if is_aws(url):
         fields = _parse_object(response)
-        aws_actions = {"stop": "will stop this instance", "hibernate": "will hibernate this instance"}
+        aws_actions = {
+            "stop": "will stop this instance",
+            "hibernate": "will hibernate this instance",
+        }
         aws_action = aws_actions.get(fields["action"], "will reclaim this instance")
         return f"AWS {aws_action}{_at(datetime.fromisoformat(fields['time']))}"
     if is_azure(url):
@@ -186,7 +215,9 @@ def notice(url: str, response: str, machine: str = "") -> str:
             action = _AZURE_ACTIONS.get(event["EventType"])
             if action and (not machine or machine in event.get("Resources", [machine])):
                 not_before = event.get("NotBefore")
-                return f"Azure {action}{_at(parsedate_to_datetime(not_before)) if not_before else ''}"
+                return (
+                    f"Azure {action}{_at(parsedate_to_datetime(not_before)) if not_before else ''}"
+                )
         return ""
     if "/computeMetadata/" in url:
         actions = {
@@ -194,7 +225,11 @@ def notice(url: str, response: str, machine: str = "") -> str:
             "TERMINATE_ON_HOST_MAINTENANCE": "will stop this instance for maintenance",
         }
         return f"Google Cloud {actions[response]}" if response in actions else ""
-    return "" if response.lower() in _NO_NOTICE else f"preemption notice from {url}: {response.splitlines()[0][:200]}"
+    return (
+        ""
+        if response.lower() in _NO_NOTICE
+        else f"preemption notice from {url}: {response.splitlines()[0][:200]}"
+    )
 
 
 def _parse_object(response: str) -> dict[str, Any]:

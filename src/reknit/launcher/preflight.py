@@ -33,15 +33,18 @@ class _TemporaryFault(CheckpointError):
 def check_checkpoint_dir(where: Path | str, job: str) -> None:
     """Raise `UsageError` if this node cannot write the job's checkpoints to `where`.
 
-    A missing directory is created, but a missing object store bucket is not. A directory that is full or
-    unavailable passes, because this node may be needed by a run that is training or can resume from memory.
+    A missing directory is created, but a missing object store bucket is not. A directory that is
+    full or unavailable passes, because this node may be needed by a run that is training or can
+    resume from memory.
     """
     with contextlib.suppress(StoreUnreachable):
         _raise_fault(where, *lasting_fault(where, job))
 
 
 def wait_for_checkpoint_dir(where: str, job: str) -> None:
-    """Wait for a directory that is unavailable. A new run needs it to find its checkpoints and to record its start.
+    """Wait for a directory that is unavailable.
+
+    A new run needs it to find its checkpoints and to record its start.
 
     Raises:
         UsageError: If the directory is full or not writable.
@@ -51,7 +54,9 @@ def wait_for_checkpoint_dir(where: str, job: str) -> None:
         try:
             _raise_fault(where, *call_with_retries(lambda: _fault(where, job), where))
         except _TemporaryFault as error:
-            _raise_fault(where, str(error), "free some space, or set --checkpoint-dir to another directory")
+            _raise_fault(
+                where, str(error), "free some space, or set --checkpoint-dir to another directory"
+            )
 
 
 def lasting_fault(where: Path | str, job: str) -> tuple[str, str]:
@@ -76,11 +81,17 @@ def _raise_fault(where: Path | str, fault: str, hint: str) -> None:
 def check_data_dir(directory: str) -> None:
     """Raise `UsageError` unless the data cache can use this local directory."""
     path = Path(directory).expanduser().absolute()
-    fault = "it is a URL, not a local path" if is_address(directory) else checkpoint_dir_fault(path, "data")
+    fault = (
+        "it is a URL, not a local path"
+        if is_address(directory)
+        else checkpoint_dir_fault(path, "data")
+    )
     if fault:
         raise UsageError(
             f"cannot cache data in {directory}: {fault}",
-            hint="set --data-dir to a local directory, or omit the flag to use the default location",
+            hint=(
+                "set --data-dir to a local directory, or omit the flag to use the default location"
+            ),
         )
 
 
@@ -104,14 +115,18 @@ def _fault(where: Path | str, job: str) -> tuple[str, str]:
                 list(probe.parent.iterdir())
         except StoreUnreachable as error:
             return str(error), error.hint
-        return checkpoint_dir_fault(local_directory(where), job, PRIVATE), "set REKNIT_HOME to a writable directory"
+        return checkpoint_dir_fault(
+            local_directory(where), job, PRIVATE
+        ), "set REKNIT_HOME to a writable directory"
     hint = "set --checkpoint-dir to a directory that is writable or can be created"
     return _directory_fault(Path(where), job), hint
 
 
 def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
     own = root / job
-    obstacle = next((fault for path in (*reversed(own.parents), own) if (fault := _directory_problem(path))), "")
+    obstacle = next(
+        (fault for path in (*reversed(own.parents), own) if (fault := _directory_problem(path))), ""
+    )
     if obstacle:
         return obstacle
     try:
@@ -134,11 +149,18 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
 
 
 def _directory_problem(path: Path) -> str:
-    """Return why `path` cannot be used as a directory. Empty if it is a directory or does not exist."""
+    """Return why `path` cannot be used as a directory.
+
+    Empty if it is a directory or does not exist.
+    """
     try:
         kind = path.stat().st_mode
     except FileNotFoundError:
-        return f"{path} is a symbolic link to {path.readlink()}, which does not exist" if path.is_symlink() else ""
+        return (
+            f"{path} is a symbolic link to {path.readlink()}, which does not exist"
+            if path.is_symlink()
+            else ""
+        )
     except OSError as error:
         return _describe(f"{path} is not accessible", error)
     return "" if stat.S_ISDIR(kind) else f"{path} is not a directory"
@@ -152,7 +174,8 @@ def _describe(problem: str, error: OSError) -> str:
     return description
 
 
-_TRANSPORT_CHECK_TIMEOUT = 60.0  # Seconds for the transport check. After a timeout, the workers report any problem.
+# Seconds for the transport check. After a timeout, the workers report any problem.
+_TRANSPORT_CHECK_TIMEOUT = 60.0
 
 
 async def check_transport(name: str, node: str) -> None:
@@ -181,11 +204,14 @@ async def check_transport(name: str, node: str) -> None:
     if process.returncode == UsageError.exit_code:
         with contextlib.suppress(ValueError, KeyError):
             details = json.loads(reply)
-            raise UsageError(f"node {node} cannot join the job: {details['error']}", hint=details["hint"])
+            raise UsageError(
+                f"node {node} cannot join the job: {details['error']}", hint=details["hint"]
+            )
 
 
 _COUNT_DEVICES = (
-    "import sys; from torch.distributed.run import determine_local_world_size as size; print(size(sys.argv[1]))"
+    "import sys; from torch.distributed.run import determine_local_world_size as size; "
+    "print(size(sys.argv[1]))"
 )
 
 
@@ -197,7 +223,9 @@ def count_workers(nproc: int | str) -> int:
     if isinstance(nproc, int):
         return nproc
     command = [sys.executable, "-P", "-c", _COUNT_DEVICES, nproc]
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
     if result.returncode:
         cause = result.stderr.strip().rpartition("\n")[2]
         raise UsageError(
@@ -207,9 +235,13 @@ def count_workers(nproc: int | str) -> int:
     return int(result.stdout.split()[-1])
 
 
-PER_CORE = 4  # Workers per core above which a warning is printed. Tests often oversubscribe a little.
+# Workers per core above which a warning is printed. Tests often oversubscribe a little.
+PER_CORE = 4
 OWN_MEMORY = 40 * 2**20
-"""An estimate of the bytes that a worker uses without a model. It excludes torch's own pages, which are shared."""
+"""An estimate of the bytes that a worker uses without a model.
+
+It excludes torch's own pages, which are shared.
+"""
 
 
 def oversubscription_warning(workers: int, cores: int, available: int) -> str:
@@ -218,12 +250,14 @@ def oversubscription_warning(workers: int, cores: int, available: int) -> str:
     `available` is the available memory in bytes.
     """
     need = workers * OWN_MEMORY
-    many, big = workers > PER_CORE * cores, 0 < available < need
+    many = workers > PER_CORE * cores
+    big = 0 < available < need
     if not (many or big):
         return ""
     free = f", and {_size(available)} is available" if available else ""
     return (
-        f"{workers} workers on {format_count(cores, 'core')} need about {_size(need)} of memory without a model{free}"
+        f"{workers} workers on {format_count(cores, 'core')} need about {_size(need)} of memory "
+        f"without a model{free}"
         + ("; workers that share cores do not train faster" if many else "")
         + " (--nproc-per-node auto starts one per core)"
     )

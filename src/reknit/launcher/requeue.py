@@ -1,4 +1,6 @@
-"""Matches an unnamed command of a requeued Slurm job with the job that it started earlier. All functions are pure.
+"""Matches an unnamed command of a requeued Slurm job with the job that it started earlier.
+
+All functions are pure.
 
 See docs/design/job-names.md.
 """
@@ -41,7 +43,10 @@ class Allocation:
 
 
 def find_allocation(env: Mapping[str, str], *, at_terminal: bool) -> Allocation | None:
-    """Return the Slurm job of this process, if any. Slurm never repeats a command that is typed at a terminal."""
+    """Return the Slurm job of this process, if any.
+
+    Slurm never repeats a command that is typed at a terminal.
+    """
     if at_terminal or not env.get("SLURM_JOB_ID"):
         return None
     return Allocation(
@@ -76,17 +81,22 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 def fingerprint(variables: Mapping[str, str]) -> dict[str, str]:
     """Return a short hash of each variable that can distinguish identical commands.
 
-    The hash has no salt, because each new salt would reveal further bits of a secret that many jobs share.
+    The hash has no salt, because each new salt would reveal further bits of a secret that many jobs
+    share.
     """
     return {
-        quote(os.fsencode(name)): hashlib.shake_128(os.fsencode(value)).hexdigest(_FINGERPRINT_BYTES)
+        quote(os.fsencode(name)): hashlib.shake_128(os.fsencode(value)).hexdigest(
+            _FINGERPRINT_BYTES
+        )
         for name, value in variables.items()
         if not name.startswith(_SLURM_PREFIXES)
     }
 
 
 def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[ProcessId]) -> Claim:
-    """Return the claim for a new invocation. It is an existing one if the launcher is another node of that job.
+    """Return the claim for a new invocation.
+
+    It is an existing one if the launcher is another node of that job.
 
     Args:
         new: The new invocation.
@@ -115,16 +125,22 @@ def describe_uncertainty(claim: Claim, earlier: Sequence[Claim]) -> str | None:
         if new.requeues == 0:
             return None
         return (
-            "Slurm has requeued this job, but the command matches no single earlier command, so reknit restores none "
-            "of its own checkpoints; if the command ran before the requeue, name it with --job"
+            "Slurm has requeued this job, but the command matches no single earlier command, so "
+            "reknit restores none of its own checkpoints; if the command ran before the requeue, "
+            "name it with --job"
         )
     old = next(one.invocation for one in reversed(earlier) if one.job == claim.job)
     hint = "if they are different experiments, give each its own --job"
     if old.requeues == new.requeues:
-        return f"this command continues the job of an identical command that was interrupted; {hint}"
+        return (
+            f"this command continues the job of an identical command that was interrupted; {hint}"
+        )
     if changed := _without_placement(_differences(old, new)):
         names = format_names(sorted(changed), 20)
-        return f"this command continues the job of a command from before the requeue that differs in {names}; {hint}"
+        return (
+            "this command continues the job of a command from before the requeue that differs in "
+            f"{names}; {hint}"
+        )
     return None
 
 
@@ -144,7 +160,8 @@ def _is_repetition(new: Invocation, old: Invocation) -> bool:
 def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
     """Return the jobs that match an invocation in every variable by which identical commands have differed.
 
-    The order of the commands proves nothing, because they may start concurrently, or the batch script may skip some.
+    The order of the commands proves nothing, because they may start concurrently, or the batch
+    script may skip some.
     """
     earlier = [claim for claim in claims if claim.invocation.requeues < new.requeues]
     distinguishing: set[str] = set()
@@ -155,5 +172,8 @@ def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
     return {
         claim.job
         for claim in earlier
-        if all(claim.invocation.variables.get(name) == new.variables.get(name) for name in distinguishing)
+        if all(
+            claim.invocation.variables.get(name) == new.variables.get(name)
+            for name in distinguishing
+        )
     }

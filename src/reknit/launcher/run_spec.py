@@ -1,8 +1,9 @@
 """Turns the settings of `reknit run` into a description of the run, and validates it before any process starts.
 
-Settings are copied by name. `build_launch_spec` copies the job-wide settings into the `JobSubmitted` event, and
-`agent_program` copies that event and this node's settings into the `AgentContext`. A new setting needs code here only
-if its value must be converted or combined with other settings.
+Settings are copied by name. `build_launch_spec` copies the job-wide settings into the
+`JobSubmitted` event, and `agent_program` copies that event and this node's settings into the
+`AgentContext`. A new setting needs code here only if its value must be converted or combined with
+other settings.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ from .user_script import Script
 
 AGENT = "agent"
 _MAX_ENV_BYTES = 100_000
-"""Size in bytes above which the agent's context is passed in a file. Linux limits a variable to 128 KiB."""
+"""Size in bytes above which the agent's context is passed in a file.
+
+Linux limits a variable to 128 KiB.
+"""
 _CONVERTED_SETTINGS = (
     "autoscale",
     "checkpoint_dir",
@@ -52,7 +56,9 @@ _CONVERTED_SETTINGS = (
     "nproc_per_node",
     "resume",
 )
-"""The settings whose values must be converted before they are stored in the `JobSubmitted` event."""
+"""The settings whose values must be converted before they are stored in the `JobSubmitted`
+event.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -71,7 +77,8 @@ class LaunchSpec:
     script: str  # The script as the user typed it.
     ranks: RankOptions
     rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
-    named: bool = False  # The name identifies the training, so the command resumes the job's unfinished run.
+    # The name identifies the training, so the command resumes the job's unfinished run.
+    named: bool = False
     secured: bool = False
 
 
@@ -80,10 +87,12 @@ class ControlPlaneLocation:
     """The location of the job's control plane, determined before any process is started."""
 
     endpoint: Endpoint | None = None  # The broker of `--nats` or `reknit up`.
-    directory: JobDirectory | None = None  # Without an endpoint, the directory whose broker is used or started.
+    # Without an endpoint, the directory whose broker is used or started.
+    directory: JobDirectory | None = None
     host: str = ""  # Listen address, if this launcher starts the broker.
     port: int = 0  # Listen port; 0 selects one automatically.
-    meeting: RendezvousRole | None = None  # Set if the nodes meet through torchrun's rendezvous flags.
+    # Set if the nodes meet through torchrun's rendezvous flags.
+    meeting: RendezvousRole | None = None
 
 
 def new_run_id() -> str:
@@ -113,7 +122,9 @@ def build_launch_spec(
     The job's directory must exist. If ``secret`` is empty, a default secret is used.
     """
     job = directory.name
-    job_settings, node, checkpointing = settings.job, settings.node, settings.checkpoint
+    job_settings = settings.job
+    node = settings.node
+    checkpointing = settings.checkpoint
     if settings.node.host:
         check_node_address(settings.node.host)
     resumes = checkpointing.resume not in ("auto", "never")
@@ -124,7 +135,8 @@ def build_launch_spec(
         )
     if checkpointing.init_from and resumes:
         raise UsageError(
-            f"--init-from cannot be combined with --resume {checkpointing.resume}, which also loads weights",
+            f"--init-from cannot be combined with --resume {checkpointing.resume}, which also "
+            "loads weights",
             hint="remove one of the two flags",
         )
     weights = checkpointing.init_from
@@ -135,13 +147,19 @@ def build_launch_spec(
     _check_node_counts(settings)
     _check_reduction(settings)
     _check_rollback(settings, has_name=bool(flags.job or meeting))
-    secret = derive(meeting.secret, job, "job") if meeting else job_secret(settings, secret, directory, key)
+    secret = (
+        derive(meeting.secret, job, "job")
+        if meeting
+        else job_secret(settings, secret, directory, key)
+    )
     where = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
     check_checkpoint_dir(where, job)
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = JobSubmitted(
-        **child_process_env.matching_fields(JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS),
+        **child_process_env.matching_fields(
+            JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS
+        ),
         run=new_run_id(),
         script=script.target,
         args=script.args,
@@ -169,7 +187,8 @@ def build_launch_spec(
         gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",
     )
     if node.reduction_servers and not job_settings.ring:
-        # `State` uses servers only on request. The request is part of the run, so that the ranks of all nodes agree.
+        # `State` uses servers only on request. The request is part of the run, so that the ranks of
+        # all nodes agree.
         spec = msgspec.structs.replace(spec, reduction="servers")
     if key is not None:
         check_torch_connections(node, spec)
@@ -179,7 +198,8 @@ def build_launch_spec(
         spec=spec,
         here=node,
         node=node.node or (meeting.node if meeting else node_name()),
-        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one Slurm step.
+        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one
+        # Slurm step.
         identity=job_settings.run_id
         if meeting
         else scheduler_run_id(job_settings.run_id, os.environ, at_terminal=at_terminal),
@@ -189,7 +209,9 @@ def build_launch_spec(
         secured=key is not None,
         module=bool(script.module),
         script=script.typed,
-        ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=key is None or node.trust_network),
+        ranks=msgspec.structs.replace(
+            flags.ranks, allow_remote_ranks=key is None or node.trust_network
+        ),
         rendezvous=meeting is not None,
         named=bool(job_settings.job),
     )
@@ -236,8 +258,12 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
     else:
         return
     raise UsageError(
-        f"this cluster is secured, but {feature} uses torch's own connections, which are not authenticated",
-        hint="if you trust the network and all users of these machines, add --trust-network on every node",
+        f"this cluster is secured, but {feature} uses torch's own connections, which are not "
+        "authenticated",
+        hint=(
+            "if you trust the network and all users of these machines, add --trust-network on "
+            "every node"
+        ),
     )
 
 
@@ -245,8 +271,12 @@ def _check_node_counts(settings: Settings) -> None:
     nodes = settings.job.nnodes
     if nodes.counts and settings.mode == "ring":
         raise UsageError(
-            f"--nnodes {nodes} cannot be combined with --ring, which trains on any number of nodes in a range",
-            hint=f"use --nnodes {nodes.least}:{nodes.most}; in ring mode, the global batch is the same at every size",
+            f"--nnodes {nodes} cannot be combined with --ring, which trains on any number of "
+            "nodes in a range",
+            hint=(
+                f"use --nnodes {nodes.least}:{nodes.most}; in ring mode, the global batch is the "
+                "same at every size"
+            ),
         )
 
 
@@ -259,25 +289,37 @@ def _check_rollback(settings: Settings, *, has_name: bool) -> None:
             hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
         )
     if settings.checkpoint.resume == "never":
-        raise UsageError("--rollback-to cannot be combined with --resume never", hint="remove one of the two flags")
+        raise UsageError(
+            "--rollback-to cannot be combined with --resume never",
+            hint="remove one of the two flags",
+        )
 
 
 def _check_reduction(settings: Settings) -> None:
-    job, local_servers = settings.job, settings.node.reduction_servers
+    job = settings.job
+    local_servers = settings.node.reduction_servers
     if job.transport != "tcp" and (job.reduction == "servers" or local_servers):
         raise UsageError(
-            f"reduction servers cannot be combined with --transport {job.transport}", hint="use --transport tcp"
+            f"reduction servers cannot be combined with --transport {job.transport}",
+            hint="use --transport tcp",
         )
     if job.reduction == "ring" and local_servers:
-        raise UsageError("--reduction ring does not use --reduction-servers", hint="remove one of the two flags")
+        raise UsageError(
+            "--reduction ring does not use --reduction-servers", hint="remove one of the two flags"
+        )
 
 
 def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
-    """Return the secret of a job. `secret` is the result of `take_secret`, which is empty if the user gave none."""
+    """Return the secret of a job.
+
+    `secret` is the result of `take_secret`, which is empty if the user gave none.
+    """
     if secret:
-        # Workers receive the job's secret, so it must differ from REKNIT_SECRET, which other jobs may use.
+        # Workers receive the job's secret, so it must differ from REKNIT_SECRET, which other jobs
+        # may use.
         return secret if settings.control.secret_file else derive(secret, directory.name, "job")
-    if key is None or (directory.path / "secret").exists():  # A job created before `secure init` keeps its secret.
+    # A job created before `secure init` keeps its secret.
+    if key is None or (directory.path / "secret").exists():
         return directory.secret()
     return key.for_job(key.secret, directory.name)
 
@@ -293,18 +335,24 @@ def locate_control_plane(
 ) -> ControlPlaneLocation:
     """Determine which NATS broker a job uses.
 
-    In order of precedence, this is the broker of a rendezvous, the broker given by `--nats`, the job's existing broker,
-    the broker of `reknit up`, or a new broker.
+    In order of precedence, this is the broker of a rendezvous, the broker given by `--nats`, the
+    job's existing broker, the broker of `reknit up`, or a new broker.
     """
     standalone = settings.torchrun.standalone
     if meeting is not None:
-        return ControlPlaneLocation(directory=directory if meeting.may_host else None, meeting=meeting)
+        return ControlPlaneLocation(
+            directory=directory if meeting.may_host else None, meeting=meeting
+        )
     if settings.control.nats:
         if standalone:
-            raise UsageError("--standalone cannot be combined with --nats", hint="remove one of the two flags")
+            raise UsageError(
+                "--standalone cannot be combined with --nats", hint="remove one of the two flags"
+            )
         given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
         return ControlPlaneLocation(given)
-    own = ControlPlaneLocation(directory=directory, host=settings.node.host, port=settings.control.port)
+    own = ControlPlaneLocation(
+        directory=directory, host=settings.node.host, port=settings.control.port
+    )
     if directory.controlled and not directory.holder().startswith(broker_lookup.READ):
         return own  # Another launcher on this machine already runs the job's broker.
     up = home.up.endpoint() if home.up.controlled else None
@@ -317,21 +365,33 @@ def locate_control_plane(
 def _warn_of_loopback(settings: Settings) -> None:
     if settings.job.nnodes.most > 1 and is_loopback(settings.node.host or "127.0.0.1"):
         output.note(
-            "the broker listens only on 127.0.0.1; to let other machines join, add --host with this machine's address"
+            "the broker listens only on 127.0.0.1; to let other machines join, add --host with "
+            "this machine's address"
         )
 
 
 def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
-    """Return the number of workers that a node starts. In a single-node ring job, this includes the spares."""
+    """Return the number of workers that a node starts.
+
+    In a single-node ring job, this includes the spares.
+    """
     return nproc + (spec.spares if spec.max_nodes == 1 else 0)
 
 
 def agent_program(
-    order: LaunchSpec, spec: JobSubmitted, *, node: str, endpoint: Endpoint, host: str, directory: JobDirectory
+    order: LaunchSpec,
+    spec: JobSubmitted,
+    *,
+    node: str,
+    endpoint: Endpoint,
+    host: str,
+    directory: JobDirectory,
 ) -> process_supervisor.Program:
     """Return the command and environment for starting this node's agent, which supervises the workers."""
-    here, console = order.here, _console()
-    # Only the services use the broker's system account, and the script can read whatever the agent receives.
+    here = order.here
+    console = _console()
+    # Only the services use the broker's system account, and the script can read whatever the agent
+    # receives.
     endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "mode", "script", "args", "labels")
     context = AgentContext(

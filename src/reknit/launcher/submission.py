@@ -1,6 +1,7 @@
 """Requests a new run of a job from the membership service, or joins the current run.
 
-If several nodes request a run at the same time, the service opens one of them, and the other nodes join it.
+If several nodes request a run at the same time, the service opens one of them, and the other nodes
+join it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,13 @@ from typing import Literal
 import msgspec
 
 from reknit._utils import log
-from reknit._utils.errors import CheckpointError, ControlPlaneUnreachable, LogReplaced, StoreUnreachable, UsageError
+from reknit._utils.errors import (
+    CheckpointError,
+    ControlPlaneUnreachable,
+    LogReplaced,
+    StoreUnreachable,
+    UsageError,
+)
 from reknit._utils.formatting import format_count
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
@@ -41,8 +48,10 @@ from .run_spec import LaunchSpec, check_torch_connections
 from .term_lease import next_term
 
 _RETRY_INTERVAL = 0.2
-_LIVENESS_TIMEOUT = 3.0  # Seconds that an unfinished run's launchers have to reply before the run is replaced.
-_RECONSIDER_INTERVAL = 2.0  # Seconds after which a launcher that waits for a new run checks the old one again.
+# Seconds that an unfinished run's launchers have to reply before the run is replaced.
+_LIVENESS_TIMEOUT = 3.0
+# Seconds after which a launcher that waits for a new run checks the old one again.
+_RECONSIDER_INTERVAL = 2.0
 _FRESH_START_HINT = "add --resume never to start at step 0"
 _NOT_SHARED = (
     "this node does not share the checkpoint directory {where} with the node that submitted the job, so reknit.State "
@@ -54,7 +63,10 @@ _NOTICE_DELAY = 3.0  # Seconds of waiting for another launcher after which a not
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """The run that this launcher belongs to, and its node name. `late` is set if the run has already finished."""
+    """The run that this launcher belongs to, and its node name.
+
+    `late` is set if the run has already finished.
+    """
 
     spec: JobSubmitted
     node: str
@@ -65,7 +77,8 @@ class Entry:
 class Submission:
     """One launcher's way into a run.
 
-    The file lock that reserves this node's name is added to the exit stack `claims`. `broker` is a `broker_key`.
+    The file lock that reserves this node's name is added to the exit stack `claims`. `broker` is a
+    `broker_key`.
     """
 
     def __init__(
@@ -86,10 +99,16 @@ class Submission:
         self._screen = screen
         self._broker = broker
         self._joining = JoiningNode(
-            order.spec, order.node, bool(order.here.node), order.identity, order.rendezvous, hosts_broker
+            order.spec,
+            order.node,
+            bool(order.here.node),
+            order.identity,
+            order.rendezvous,
+            hosts_broker,
         )
         self._run_state = lifecycle.RunState()
-        self._is_outdated = asyncio.Event()  # Set when a run is opened, or the event log is replaced.
+        # Set when a run is opened, or the event log is replaced.
+        self._is_outdated = asyncio.Event()
         self._preparation: asyncio.Task[tuple[JobSubmitted, str]] | None = None
         self._expiry: asyncio.Task[int | None] | None = None
         self._notice = ""
@@ -110,8 +129,14 @@ class Submission:
                 entry = await self._try_to_enter()
                 if isinstance(entry, Entry):
                     return entry
-                if entry == "name in use" and not has_notified and time.monotonic() - started > _NOTICE_DELAY:
-                    self._screen.note(f"waiting for the previous launcher of node {self._order.node} to exit")
+                if (
+                    entry == "name in use"
+                    and not has_notified
+                    and time.monotonic() - started > _NOTICE_DELAY
+                ):
+                    self._screen.note(
+                        f"waiting for the previous launcher of node {self._order.node} to exit"
+                    )
                     has_notified = True
         finally:
             self._bus.on_new_log.remove(self._on_new_log)
@@ -162,20 +187,28 @@ class Submission:
             await self._join(run_state, decision)
         return Entry(decision.spec, node, event_log)
 
-    async def _decide(self, run_state: lifecycle.RunState) -> StartDecision | JoinDecision | ExitDecision:
+    async def _decide(
+        self, run_state: lifecycle.RunState
+    ) -> StartDecision | JoinDecision | ExitDecision:
         bus = self._bus
         order = self._order
         if run_state.spec is not None and run_state.run == order.spec.run:
             return JoinDecision(run_state.spec, order.node, interrupted=False)
         can_be_resumed = run_state.mode == "ring" and bool(run_state.parts)
         attended = (
-            not run_state.open or can_be_resumed or await has_live_launcher(bus, order.job, order.node, run_state)
+            not run_state.open
+            or can_be_resumed
+            or await has_live_launcher(bus, order.job, order.node, run_state)
         )
         alive = await responding_nodes(bus, order.job, run_state.nodes) if run_state.open else set()
-        decision = await _decide(order, run_state, self._joining, alive | self._directory.claimed(), attended=attended)
+        decision = await _decide(
+            order, run_state, self._joining, alive | self._directory.claimed(), attended=attended
+        )
         if isinstance(decision, StartDecision) and decision.gives_up and attended:
             # The leases protect a run only if this node shares its checkpoint directory.
-            alive = await responding_nodes(bus, order.job, run_state.nodes, within=_LIVENESS_TIMEOUT)
+            alive = await responding_nodes(
+                bus, order.job, run_state.nodes, within=_LIVENESS_TIMEOUT
+            )
             if alive:
                 return await _decide(order, run_state, self._joining, alive, attended=True)
         return decision
@@ -196,19 +229,29 @@ class Submission:
         warning = await in_thread(check_shared_checkpoint_dir, decision.spec, order.job)
         if decision.interrupted:
             notice = await in_thread(resume_message, decision.spec, order.job)
-            self._screen.note(notice + await _workers(self._bus, order.job, decision.scale, run_state.scaled), "yellow")
+            self._screen.note(
+                notice + await _workers(self._bus, order.job, decision.scale, run_state.scaled),
+                "yellow",
+            )
         else:
             self._screen.note(f"node {decision.node} is joining job {order.job}")
         request = order.spec.history_request
-        if request is not None and not history.has_same_options(request, decision.spec.history_request):
+        if request is not None and not history.has_same_options(
+            request, decision.spec.history_request
+        ):
             flags = history.format_flags(request)
             command = f"reknit restart --job {order.job} {flags}"
-            self._screen.note(f"ignoring {flags}, because the job is already running; use `{command}`", "yellow")
+            self._screen.note(
+                f"ignoring {flags}, because the job is already running; use `{command}`", "yellow"
+            )
         if warning:
             self._screen.note(warning, "yellow")
 
     async def _request(self, run_state: lifecycle.RunState, decision: StartDecision) -> None:
-        """Request a new run, and wait briefly for it. Storage that hangs must not keep this node from joining one."""
+        """Request a new run, and wait briefly for it.
+
+        Storage that hangs must not keep this node from joining one.
+        """
         if self._preparation is None:
             self._preparation = asyncio.create_task(self._prepare(run_state, decision))
         preparation = self._preparation
@@ -217,14 +260,20 @@ class Submission:
             return
         spec, self._notice = preparation.result()
         with contextlib.suppress(LogReplaced, TimeoutError):
-            await self._bus.publish(self._order.job, RunRequested(spec=spec, after=decision.expect_last))
+            await self._bus.publish(
+                self._order.job, RunRequested(spec=spec, after=decision.expect_last)
+            )
             await asyncio.wait_for(self._is_outdated.wait(), _RECONSIDER_INTERVAL)
 
-    async def _prepare(self, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
+    async def _prepare(
+        self, run_state: lifecycle.RunState, decision: StartDecision
+    ) -> tuple[JobSubmitted, str]:
         order = self._order
         await in_thread(wait_for_checkpoint_dir, order.spec.checkpoint_dir, order.job)
         is_independent = not (order.named or order.spec.resume or decision.gives_up)
-        term = await next_term(order, self._broker, self._screen.note, is_independent=is_independent)
+        term = await next_term(
+            order, self._broker, self._screen.note, is_independent=is_independent
+        )
         spec, notice = await in_thread(_submission, order, run_state, decision)
 
         def mark() -> None:
@@ -236,13 +285,21 @@ class Submission:
 
 
 async def _decide(
-    order: LaunchSpec, run_state: lifecycle.RunState, joining: JoiningNode, alive: set[str], *, attended: bool
+    order: LaunchSpec,
+    run_state: lifecycle.RunState,
+    joining: JoiningNode,
+    alive: set[str],
+    *,
+    attended: bool,
 ) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether this node starts a new run, joins the current run, or has arrived after the run finished.
 
-    An interrupted run is replaced with a new one if another machine has since started a later run of the job.
+    An interrupted run is replaced with a new one if another machine has since started a later run
+    of the job.
     """
-    same_directory = run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
+    same_directory = (
+        run_state.spec is not None and run_state.spec.checkpoint_dir == order.spec.checkpoint_dir
+    )
     interrupted = run_state.open and bool(run_state.parts) and not alive
     record = await in_thread(_record, order) if interrupted and same_directory else None
     if record is not None and (record.completed or resume.is_outdated(run_state, record)):
@@ -253,9 +310,10 @@ async def _decide(
 async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.RunState) -> bool:
     """Return whether any `reknit run` process is still taking part in the job's unfinished run.
 
-    A launcher cannot reply just after it has submitted the run, or while it reconnects to a restarted broker. The
-    request is therefore repeated for a few seconds, unless the event log shows that all other nodes have left.
-    Another node may replace the run in the meantime, so launchers of other runs do not count.
+    A launcher cannot reply just after it has submitted the run, or while it reconnects to a
+    restarted broker. The request is therefore repeated for a few seconds, unless the event log
+    shows that all other nodes have left. Another node may replace the run in the meantime, so
+    launchers of other runs do not count.
     """
     others_left = bool(run_state.parts) and set(run_state.nodes) <= {node}
     deadline = time.monotonic() + (0.0 if others_left else _LIVENESS_TIMEOUT)
@@ -292,11 +350,15 @@ def resume_message(spec: JobSubmitted, job: str) -> str:
         return message  # The worker that restores the checkpoint reports the error.
     mine = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
     step = next((one.manifest.step for one in mine if one.manifest is not None), 0)
-    return f"{message} from step {step}" + (f"; {_FRESH_START_HINT}" if step else ", because it has no checkpoint")
+    return f"{message} from step {step}" + (
+        f"; {_FRESH_START_HINT}" if step else ", because it has no checkpoint"
+    )
 
 
 def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
-    """Check that a joining node can write the run's checkpoints. Return a warning, or an empty string.
+    """Check that a joining node can write the run's checkpoints.
+
+    Return a warning, or an empty string.
 
     Raises:
         UsageError: If the directory is not writable and the run saves checkpoints regularly.
@@ -308,10 +370,14 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
         fault, _ = lasting_fault(where, job)
         if not fault:
             has_term = spec.term is not None
-            is_shared = call_within(lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), where)
+            is_shared = call_within(
+                lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), where
+            )
             return "" if is_shared else _NOT_SHARED.format(where=where)
     except (StoreUnreachable, OSError) as error:
-        _log.warning("the checkpoint directory is unavailable; joining without checking it", error=str(error))
+        _log.warning(
+            "the checkpoint directory is unavailable; joining without checking it", error=str(error)
+        )
         return ""
     message = f"this node cannot write to {where}, the checkpoint directory of job {job}: {fault}"
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.keep_best:
@@ -319,7 +385,9 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str:
     return f"{message}; a graceful stop will not save a final checkpoint"
 
 
-def _submission(order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
+def _submission(
+    order: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision
+) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about the checkpoint that it resumes from."""
     previous = resume.previous_run(run_state, _record(order))
     automatic = order.named and (decision.obeyed or not decision.spec.fresh)
@@ -333,7 +401,9 @@ def _record(order: LaunchSpec) -> RunRecord | None:
     A damaged file raises an error only if it is needed to decide whether to resume.
     """
     try:
-        return call_with_retries(lambda: RunRecords.of(order.spec, order.job).latest(), order.spec.checkpoint_dir)
+        return call_with_retries(
+            lambda: RunRecords.of(order.spec, order.job).latest(), order.spec.checkpoint_dir
+        )
     except CheckpointError:
         if order.named and not (order.spec.fresh or order.spec.resume):
             raise
@@ -354,7 +424,9 @@ def choose_starting_point(
     Returns:
         The updated event, and a message for the user, which may be empty.
     """
-    stored = call_with_retries(lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir)
+    stored = call_with_retries(
+        lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir
+    )
     saved = {run_of_listed(one) for one in stored if one.is_visible}
     spec = history_options.select_run(spec, job, last, saved)
     spec, notice = _choose_lineage(spec, job, stored, last, automatic=automatic)
@@ -369,49 +441,84 @@ def _run_after_rollback(stored: Sequence[Listed], run: str) -> str:
 
 
 def _choose_lineage(
-    spec: JobSubmitted, job: str, stored: Sequence[Listed], last: RunRecord | None, *, automatic: bool
+    spec: JobSubmitted,
+    job: str,
+    stored: Sequence[Listed],
+    last: RunRecord | None,
+    *,
+    automatic: bool,
 ) -> tuple[JobSubmitted, str]:
     listed = [one for one in stored if not one.foreign]
     manifests = [one.manifest for one in listed if one.manifest is not None]
     check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
     if not spec.resume:
         saved = {run_of_listed(one) for one in stored if one.is_visible}
-        run = _run_after_rollback(stored, resume.run_to_resume(job, spec, last, saved)) if automatic else ""
+        run = (
+            _run_after_rollback(stored, resume.run_to_resume(job, spec, last, saved))
+            if automatic
+            else ""
+        )
         if not run:
-            return spec, "" if spec.fresh else _unused_checkpoints_message(group_lineages(manifests))
+            return spec, "" if spec.fresh else _unused_checkpoints_message(
+                group_lineages(manifests)
+            )
         assert last is not None
         if not any(manifest.run == run for manifest in manifests):
             raise CheckpointError(
-                f"failed to resume run {run}: " + "; ".join(one.problem for one in listed if one.manifest is None),
-                hint="repair or remove the damaged checkpoints, or add --resume never to start at step 0",
+                f"failed to resume run {run}: "
+                + "; ".join(one.problem for one in listed if one.manifest is None),
+                hint=(
+                    "repair or remove the damaged checkpoints, or add --resume never to start at "
+                    "step 0"
+                ),
             )
         before = select_lineage(job, manifests, run)
         assert before is not None
-        message = f"the previous run did not complete; resuming from {before}, checkpoint {before.latest.checkpoint}"
+        message = (
+            f"the previous run did not complete; resuming from {before}, checkpoint "
+            f"{before.latest.checkpoint}"
+        )
         return _with_lineage(spec, before, last), f"{message}; {_FRESH_START_HINT}"
     line = select_lineage(job, manifests, _run_after_rollback(stored, spec.resume_run))
-    skipped = "".join(f"; skipped an unreadable checkpoint: {one.problem}" for one in listed if one.manifest is None)
+    skipped = "".join(
+        f"; skipped an unreadable checkpoint: {one.problem}"
+        for one in listed
+        if one.manifest is None
+    )
     if line is None and not skipped:
-        rolls_back = spec.history_request is not None and spec.history_request.rollback_to is not None
+        rolls_back = (
+            spec.history_request is not None and spec.history_request.rollback_to is not None
+        )
         flag = "--rollback-to" if rolls_back else "--resume"
         raise UsageError(
             f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
-            hint=f"remove {flag}; with --job, the same command resumes an unfinished run if there is one",
+            hint=(
+                f"remove {flag}; with --job, the same command resumes an unfinished run if there "
+                "is one"
+            ),
         )
-    if line is None:  # Only unreadable checkpoints exist. The workers will fail and report the cause.
+    # Only unreadable checkpoints exist. The workers will fail and report the cause.
+    if line is None:
         return spec, ""
     message = f"resuming from {line}, checkpoint {line.latest.checkpoint}{skipped}"
     terms = line.latest.terms
     if terms is not None and line.latest.step >= schedule_of(terms).steps:
-        message += f"; all {terms.epochs} epochs are complete, so training continues only if the script requests more"
+        message += (
+            f"; all {terms.epochs} epochs are complete, so training continues only if the script "
+            "requests more"
+        )
     if line.latest.workers:
-        message += f"; saved with {format_worker_counts(line.latest.workers)}, resuming with {size(spec)}"
+        message += (
+            f"; saved with {format_worker_counts(line.latest.workers)}, resuming with {size(spec)}"
+        )
     if last is not None and last.run == line.run and (difference := last.difference_from(spec)):
         message += f"; that run had a different {difference}"
     return _with_lineage(spec, line, last), message
 
 
-def _runs_to_read(spec: JobSubmitted, last: RunRecord | None, *, automatic: bool) -> tuple[str, ...] | None:
+def _runs_to_read(
+    spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
+) -> tuple[str, ...] | None:
     """Return the runs that a command is expected to resume, or None if it could be any run."""
     if spec.resume_run:
         return (spec.resume_run,)
@@ -422,7 +529,10 @@ def _runs_to_read(spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
 
 
 def _with_weights(spec: JobSubmitted) -> JobSubmitted:
-    """Add the hash of the `--init-from` weights to a `JobSubmitted` event. A resumed run ignores `--init-from`."""
+    """Add the hash of the `--init-from` weights to a `JobSubmitted` event.
+
+    A resumed run ignores `--init-from`.
+    """
     if not spec.init_from or spec.resume:
         return msgspec.structs.replace(spec, init_from="")
     found = weight_files(spec.init_from)
@@ -432,12 +542,19 @@ def _with_weights(spec: JobSubmitted) -> JobSubmitted:
 def _with_lineage(spec: JobSubmitted, line: Lineage, last: RunRecord | None) -> JobSubmitted:
     """Return a copy of a `JobSubmitted` event that resumes from the latest checkpoint of the run `line.run`.
 
-    The ID of the original run is taken from `last` if possible, because that run's checkpoints may have been deleted.
+    The ID of the original run is taken from `last` if possible, because that run's checkpoints may
+    have been deleted.
     """
-    known = (last.first_run or last.run) if last is not None and line.runs.intersection(last.runs) else ""
+    known = (
+        (last.first_run or last.run)
+        if last is not None and line.runs.intersection(last.runs)
+        else ""
+    )
     first_run = known or min(line.runs)
     saved_size = line.latest.workers or None
-    return msgspec.structs.replace(spec, resume=True, resume_run=line.run, resume_size=saved_size, first_run=first_run)
+    return msgspec.structs.replace(
+        spec, resume=True, resume_run=line.run, resume_size=saved_size, first_run=first_run
+    )
 
 
 def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:
@@ -446,16 +563,21 @@ def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:
         return ""
     if len(lineages) == 1:
         step = lineages[0].latest.step
-        return f"starting at step 0; add --resume latest to resume from the checkpoint at step {step}"
+        return (
+            f"starting at step 0; add --resume latest to resume from the checkpoint at step {step}"
+        )
     known = "; ".join(str(line) for line in lineages)
     return f"starting at step 0; add --resume RUN to resume an earlier run: {known}"
 
 
 def size(spec: JobSubmitted) -> str:
     """Describe the number of workers and spares of a job, for example `2 workers and 1 spare`."""
-    least, most = spec.min_nodes * spec.nproc_per_node, spec.max_nodes * spec.nproc_per_node
+    least = spec.min_nodes * spec.nproc_per_node
+    most = spec.max_nodes * spec.nproc_per_node
     active = min(most, spec.slots) if spec.slots else most
-    text = ("" if least >= active else f"{least} to ") + format_worker_counts(active, most + spec.spares - active)
+    text = ("" if least >= active else f"{least} to ") + format_worker_counts(
+        active, most + spec.spares - active
+    )
     if active < most:
         text += f" (limited by {format_count(spec.slots, 'slot')} per step)"
     return text

@@ -23,27 +23,31 @@ async def subscribe(
 ) -> AsyncGenerator[Event, None]:
     """Yield the events of a job's latest run in order, and stop when that run has finished.
 
-    The events that the run has already published come first, followed by new events as they are published. The
-    subscription reconnects after a broker outage without skipping or repeating events. If a run is interrupted without
-    finishing, the subscription keeps waiting for the job to resume.
+    The events that the run has already published come first, followed by new events as they are
+    published. The subscription reconnects after a broker outage without skipping or repeating
+    events. If a run is interrupted without finishing, the subscription keeps waiting for the job to
+    resume.
 
-    Events that are published after the run has finished, such as the ``job-failed`` alert, may not be delivered.
-    Subscribe to ``"job.finished"`` to learn a run's outcome.
+    Events that are published after the run has finished, such as the ``job-failed`` alert, may not
+    be delivered. Subscribe to ``"job.finished"`` to learn a run's outcome.
 
     Args:
-        *kinds: The names of the events to receive, such as ``"monitor.alert"`` or ``"checkpoint.committed"``. The
-            default is all events in ``reknit.events.STABLE_EVENTS``.
+        *kinds: The names of the events to receive, such as ``"monitor.alert"`` or
+            ``"checkpoint.committed"``. The default is all events in
+            ``reknit.events.STABLE_EVENTS``.
         job: The name of the job. The default is ``REKNIT_JOB``, or else the most recent job.
-        nats: The broker, as for the ``--nats`` option: a URL, the path of an ``endpoint.json``, or the path of a
-            credentials file, for which the ``reader`` role is sufficient. The default is ``REKNIT_NATS``, or else the
-            broker that the job uses on this machine.
+        nats: The broker, as for the ``--nats`` option: a URL, the path of an ``endpoint.json``, or
+            the path of a credentials file, for which the ``reader`` role is sufficient. The default
+            is ``REKNIT_NATS``, or else the broker that the job uses on this machine.
 
     Yields:
         Instances of the event classes in ``reknit.events``, such as ``Alert``.
 
     Raises:
-        UsageError: If a name in ``kinds`` is not a stable event, the job does not exist, or ``nats`` is invalid.
-        ControlPlaneUnreachable: If the first connection to the broker fails, or the broker rejects the credentials.
+        UsageError: If a name in ``kinds`` is not a stable event, the job does not exist, or
+            ``nats`` is invalid.
+        ControlPlaneUnreachable: If the first connection to the broker fails, or the broker rejects
+            the credentials.
 
     Example::
 
@@ -52,11 +56,16 @@ async def subscribe(
     """
     for kind in kinds:
         if kind not in _STABLE_KINDS:
-            raise UsageError(f"cannot subscribe to {kind!r}", hint=did_you_mean(kind, _STABLE_KINDS, "stable events"))
+            raise UsageError(
+                f"cannot subscribe to {kind!r}",
+                hint=did_you_mean(kind, _STABLE_KINDS, "stable events"),
+            )
     kinds = kinds or _STABLE_KINDS
     # The job's own events are always needed, because they mark the start and the end of a run.
     areas = sorted({"job", *(kind.partition(".")[0] for kind in kinds)})
-    settings = resolve({"job": job, "nats": None if nats is None else os.fspath(nats)}, os.environ, Path.cwd())
+    settings = resolve(
+        {"job": job, "nats": None if nats is None else os.fspath(nats)}, os.environ, Path.cwd()
+    )
 
     pending: deque[Event] = deque()
     changed = asyncio.Event()
@@ -86,6 +95,7 @@ async def subscribe(
             else:
                 changed.clear()
                 await changed.wait()
-    # Disconnect before yielding the rest. A broker that was started only to read the event log holds the job's lock.
+    # Disconnect before yielding the rest. A broker that was started only to read the event log
+    # holds the job's lock.
     for event in pending:
         yield event

@@ -1,4 +1,7 @@
-"""Waits for the leases of a job's previous term, and holds this launcher's own. See docs/design/runs.md."""
+"""Waits for the leases of a job's previous term, and holds this launcher's own.
+
+See docs/design/runs.md.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,16 @@ _POLL_INTERVAL = 0.5
 _NOTICE_DELAY = 1.5
 _RELEASE_TIMEOUT = 2.0
 _RECORD_TIMEOUT = 15.0
-_RECOVERY_READ_TIMEOUT = 2.0  # An outage of the storage delays the recovery from a lost log by this much.
+# An outage of the storage delays the recovery from a lost log by this much.
+_RECOVERY_READ_TIMEOUT = 2.0
 
 
 def broker_key(url: str) -> str:
     """Return a value that is equal for all launchers that expect their broker at the same place."""
     is_local = is_loopback(urlsplit(url).hostname or "")
-    return hashlib.sha256(f"{socket.gethostname() if is_local else ''}/{url}".encode()).hexdigest()[:16]
+    return hashlib.sha256(f"{socket.gethostname() if is_local else ''}/{url}".encode()).hexdigest()[
+        :16
+    ]
 
 
 async def next_term(
@@ -60,7 +66,9 @@ async def next_term(
         latest, leases = await in_thread(call_with_retries, read, spec.checkpoint_dir)
         waited = time.monotonic() - started
         watch = watch.after(leases, waited)
-        verdict = watch.verdict(broker, awaits_survivors=waited < (spec.join_timeout or JOIN_TIMEOUT))
+        verdict = watch.verdict(
+            broker, awaits_survivors=waited < (spec.join_timeout or JOIN_TIMEOUT)
+        )
         if verdict == "free":
             return int(latest) + 1
         if verdict == "refuse":
@@ -75,8 +83,8 @@ async def next_term(
         if waited >= _NOTICE_DELAY and not has_notified:
             has_notified = True
             notify(
-                f"waiting for the previous run of job {order.job} to reconnect or exit; if it has crashed, this takes "
-                f"{EXPIRY_SECONDS:g} s"
+                f"waiting for the previous run of job {order.job} to reconnect or exit; if it has "
+                f"crashed, this takes {EXPIRY_SECONDS:g} s"
             )
         await asyncio.sleep(_POLL_INTERVAL)
 
@@ -85,15 +93,20 @@ async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     """Return a run's latest record, or None if it has none or the storage does not respond promptly."""
     with contextlib.suppress(ReknitError, OSError):
         async with asyncio.timeout(_RECOVERY_READ_TIMEOUT):
-            record: RunRecord | None = await in_thread(lambda: RunRecords.of(spec, job).latest_of(spec))
+            record: RunRecord | None = await in_thread(
+                lambda: RunRecords.of(spec, job).latest_of(spec)
+            )
             return record
     return None
 
 
 def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | None]]:
     records = RunRecords.of(spec, job)
-    latest = records.latest_term()  # A launcher writes its lease before its record, so read them in the other order.
-    return latest, {name: lease for name, lease in records.leases(latest).items() if not _has_died(lease)}
+    # A launcher writes its lease before its record, so read them in the other order.
+    latest = records.latest_term()
+    return latest, {
+        name: lease for name, lease in records.leases(latest).items() if not _has_died(lease)
+    }
 
 
 def _has_died(lease: Lease | None) -> bool:
@@ -107,7 +120,9 @@ def _machine() -> str | None:
     """Return a value that is equal for processes that can see each other's PIDs."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{socket.gethostname()}/{boot}/{Path('/proc/self/ns/pid').stat().st_ino}/{os.getuid()}"
+        return (
+            f"{socket.gethostname()}/{boot}/{Path('/proc/self/ns/pid').stat().st_ino}/{os.getuid()}"
+        )
     except OSError:
         return None
 
@@ -119,7 +134,8 @@ class TermLease:
         order: This launcher's command.
         node: The name of this node in the run.
         broker: The result of `broker_key`.
-        observe: Returns the run's submission, the event log that has stored it, and the state of this node.
+        observe: Returns the run's submission, the event log that has stored it, and the state of
+            this node.
         on_superseded: Called at each renewal that finds that the run has lost its term.
         notify: Prints a message.
     """
@@ -141,7 +157,12 @@ class TermLease:
         self._notify = notify
         process = ProcessId.of(os.getpid())
         self._new_lease = functools.partial(
-            Lease, node=node, broker=broker, machine=_machine(), pid=process.pid, started=process.started
+            Lease,
+            node=node,
+            broker=broker,
+            machine=_machine(),
+            pid=process.pid,
+            started=process.started,
         )
         self._holder = secrets.token_hex(8)
         self._renewals = 0
@@ -152,7 +173,10 @@ class TermLease:
         self._task = asyncio.create_task(self._keep())
 
     async def wait_for_claim(self) -> None:
-        """Wait briefly for the claim. During an outage of the storage, the ranks start without it."""
+        """Wait briefly for the claim.
+
+        During an outage of the storage, the ranks start without it.
+        """
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._has_tried.wait(), LISTING_TIMEOUT)
 
@@ -170,7 +194,10 @@ class TermLease:
         try:
             await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)
         except (ReknitError, OSError) as error:
-            self._notify(f"failed to mark the run as completed, so the same command may resume it: {error}", True)
+            self._notify(
+                f"failed to mark the run as completed, so the same command may resume it: {error}",
+                True,
+            )
 
     async def release(self) -> None:
         """Remove the lease, so that the next submission need not wait for it to expire."""
@@ -190,7 +217,10 @@ class TermLease:
                 is_superseded = await in_thread(self._renew, spec, event_log, state)
             except (ReknitError, OSError) as error:
                 if not is_failing and self._claimed_for != event_log:
-                    self._notify(f"failed to record the run, which its checkpoints need; retrying: {error}", True)
+                    self._notify(
+                        f"failed to record the run, which its checkpoints need; retrying: {error}",
+                        True,
+                    )
                 is_failing = True
             else:
                 is_failing = False
@@ -200,7 +230,9 @@ class TermLease:
                     self._on_superseded()
             self._has_tried.set()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_due.wait(), RETRY_PAUSE if is_failing else RENEW_SECONDS)
+                await asyncio.wait_for(
+                    self._is_due.wait(), RETRY_PAUSE if is_failing else RENEW_SECONDS
+                )
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
             await in_thread(self._remove, self._observe()[0])
 
@@ -213,14 +245,18 @@ class TermLease:
             return False
         if not records.is_marked(spec.run):
             if self._claimed_for is None and spec.run != self._order.spec.run:
-                return False  # This node has a directory of its own, whose terms belong to other runs.
-            records.mark(spec.run)  # The storage was full at the request, or a purge has removed the mark.
+                # This node has a directory of its own, whose terms belong to other runs.
+                return False
+            # The storage was full at the request, or a purge has removed the mark.
+            records.mark(spec.run)
         standing = records.standing(spec, event_log)
         if standing == "superseded":
             records.release(spec.term, self._holder)
             return True
         self._renewals += 1
-        records.renew(spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state))
+        records.renew(
+            spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
+        )
         if standing == "held" and self._claimed_for == event_log:
             return False
         if not records.claim(spec, event_log):

@@ -73,7 +73,9 @@ def _check_syntax(script: str, path: Path) -> None:
     try:
         source = path.read_bytes()
     except OSError as error:
-        raise UsageError(f"failed to read the script {script!r}: {error.strerror or error}") from error
+        raise UsageError(
+            f"failed to read the script {script!r}: {error.strerror or error}"
+        ) from error
     try:
         compile(source, str(path), "exec", dont_inherit=True)
     except (SyntaxError, ValueError) as error:
@@ -86,11 +88,17 @@ def _module_file(name: str) -> Path:
     find_spec = importlib.machinery.PathFinder.find_spec
     top, *parts = name.split(".")
     # The second lookup finds frozen modules and editable installs.
-    spec = (find_spec(top, [str(Path.cwd()), *sys.path]) or importlib.util.find_spec(top)) if top else None
+    spec = (
+        (find_spec(top, [str(Path.cwd()), *sys.path]) or importlib.util.find_spec(top))
+        if top
+        else None
+    )
     for part in parts:
         spec = spec and find_spec(part, list(spec.submodule_search_locations or ()))
     if spec is None:
-        raise UsageError(f"there is no module {name!r}", hint=f"the working directory is {Path.cwd()}")
+        raise UsageError(
+            f"there is no module {name!r}", hint=f"the working directory is {Path.cwd()}"
+        )
     if spec.submodule_search_locations is not None:
         spec = find_spec("__main__", list(spec.submodule_search_locations))
         if spec is None:

@@ -7,7 +7,8 @@
     broker/            security.conf, broker.pem and authorities.pem, for nats-server
 ```
 
-Modify the authority inside `with editing(directory) as authority:`. All files are rewritten when the block exits.
+Modify the authority inside `with editing(directory) as authority:`. All files are rewritten when
+the block exits.
 """
 
 from __future__ import annotations
@@ -31,11 +32,26 @@ from reknit.config.home import write_private
 from reknit.events.subjects import valid_name
 
 from . import certificates
-from .key_file import ALL_JOBS, BROKER_NAME, CONTROL, DAY, NODE_NAME, Credentials, Key, Role, derive, key_path
+from .key_file import (
+    ALL_JOBS,
+    BROKER_NAME,
+    CONTROL,
+    DAY,
+    NODE_NAME,
+    Credentials,
+    Key,
+    Role,
+    derive,
+    key_path,
+)
 from .nats_jwt import ACCOUNT, OPERATOR, NKey
 from .permissions import JOB_OF_USER, permissions
 
-_SIGNS = {"service": ("service", "system", "agent", "worker"), "agent": ("agent", "worker"), "reader": ("reader",)}
+_SIGNS = {
+    "service": ("service", "system", "agent", "worker"),
+    "agent": ("agent", "worker"),
+    "reader": ("reader",),
+}
 _UNLIMITED = dict.fromkeys(("subs", "data", "payload"), -1)
 _STATE = "authority.json"
 
@@ -71,22 +87,42 @@ class Issuer(msgspec.Struct, kw_only=True):
 class Authority(msgspec.Struct, kw_only=True):
     """The state of the cluster's certificate authority, as stored in `authority.json`."""
 
-    seed: str  # Secret for the NATS operator and account keys. Never rotated, because the account owns the event log.
+    # Secret for the NATS operator and account keys. Never rotated, because the account owns the
+    # event log.
+    seed: str
     issuers: list[Issuer]  # One issuer, or the old and the new one during a rotation.
     holders: dict[str, Holder] = {}
 
-    def add(self, name: str, *, role: Role = "agent", job: str = ALL_JOBS, url: str = "", days: int = 365) -> None:
-        """Register credentials for a machine or user. If `name` is already registered, update its URL and expiry."""
+    def add(
+        self,
+        name: str,
+        *,
+        role: Role = "agent",
+        job: str = ALL_JOBS,
+        url: str = "",
+        days: int = 365,
+    ) -> None:
+        """Register credentials for a machine or user.
+
+        If `name` is already registered, update its URL and expiry.
+        """
         if job != ALL_JOBS and valid_name(job, "job") and role == "service":
-            raise UsageError("service credentials cannot be restricted to one job", hint="omit --job")
+            raise UsageError(
+                "service credentials cannot be restricted to one job", hint="omit --job"
+            )
         known = self.holders.get(valid_name(name, "key"))
         if known is not None and (known.role, known.job) != (role, job):
             raise UsageError(
-                f"credentials named {name!r} already exist with different permissions, and the existing files "
-                "would keep those permissions",
-                hint=f"choose another name, or revoke them first: reknit secure rotate --revoke {name}",
+                f"credentials named {name!r} already exist with different permissions, and the "
+                "existing files would keep those permissions",
+                hint=(
+                    "choose another name, or revoke them first: reknit secure rotate --revoke "
+                    f"{name}"
+                ),
             )
-        self.holders[name] = Holder(role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY)
+        self.holders[name] = Holder(
+            role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY
+        )
 
     def rotate(self, revoke: Sequence[str] = ()) -> None:
         """Start a key rotation, in which new credentials are issued and the old ones remain valid.
@@ -96,13 +132,16 @@ class Authority(msgspec.Struct, kw_only=True):
         if len(self.issuers) > 1:
             raise UsageError(
                 "a key rotation is already in progress",
-                hint="distribute the new credentials files, then run: reknit secure rotate --finish",
+                hint=(
+                    "distribute the new credentials files, then run: reknit secure rotate --finish"
+                ),
             )
         others = sorted(self.holders.keys() - {CONTROL})
         for name in set(revoke):
             if name not in others:
                 raise UsageError(
-                    f"cannot revoke {name!r}: no credentials have that name", hint=did_you_mean(name, others, "keys")
+                    f"cannot revoke {name!r}: no credentials have that name",
+                    hint=did_you_mean(name, others, "keys"),
                 )
             del self.holders[name]
         self.issuers.append(Issuer.new())
@@ -112,7 +151,9 @@ class Authority(msgspec.Struct, kw_only=True):
     def finish(self) -> None:
         """Finish a key rotation, which invalidates the old credentials."""
         if len(self.issuers) == 1:
-            raise UsageError("no key rotation is in progress", hint="start one with: reknit secure rotate")
+            raise UsageError(
+                "no key rotation is in progress", hint="start one with: reknit secure rotate"
+            )
         del self.issuers[0]
 
     def key(self, name: str) -> Key:
@@ -123,7 +164,11 @@ class Authority(msgspec.Struct, kw_only=True):
         def secret(seed: str) -> str:
             root_secret = derive(seed, "jobs").hex()
             return (
-                "" if not trains else root_secret if holder.job == ALL_JOBS else derive(root_secret, holder.job).hex()
+                ""
+                if not trains
+                else root_secret
+                if holder.job == ALL_JOBS
+                else derive(root_secret, holder.job).hex()
             )
 
         host = NODE_NAME if trains else "reader.reknit.invalid"
@@ -131,7 +176,12 @@ class Authority(msgspec.Struct, kw_only=True):
             Credentials(
                 authority=issuer.certificate,
                 identity=certificates.issue(
-                    issuer.certificate, issuer.key, name=name, job=holder.job, host=host, expires=holder.expires
+                    issuer.certificate,
+                    issuer.key,
+                    name=name,
+                    job=holder.job,
+                    host=host,
+                    expires=holder.expires,
                 ),
                 signing={role: issuer.signing(role, holder.job) for role in _SIGNS[holder.role]},
                 gossip=secret(issuer.seed),
@@ -153,7 +203,9 @@ class Authority(msgspec.Struct, kw_only=True):
     def broker_files(self) -> dict[str, str]:
         """Return the names and contents of the files that nats-server needs in its working directory."""
         operator = NKey(OPERATOR, derive(self.seed, "operator"))
-        scopes = {(role, holder.job) for holder in self.holders.values() for role in _SIGNS[holder.role]}
+        scopes = {
+            (role, holder.job) for holder in self.holders.values() for role in _SIGNS[holder.role]
+        }
         system = {("system", ALL_JOBS)}
         storage = dict.fromkeys(("mem_storage", "disk_storage", "streams", "consumer"), -1)
         accounts = {
@@ -161,8 +213,19 @@ class Authority(msgspec.Struct, kw_only=True):
                 self._account(name),
                 name,
                 type="account",
-                limits={**_UNLIMITED, "conn": -1, "imports": -1, "exports": -1, "wildcards": True, **limits},
-                signing_keys=[_scope(issuer, role, job) for issuer in self.issuers for role, job in sorted(roles)],
+                limits={
+                    **_UNLIMITED,
+                    "conn": -1,
+                    "imports": -1,
+                    "exports": -1,
+                    "wildcards": True,
+                    **limits,
+                },
+                signing_keys=[
+                    _scope(issuer, role, job)
+                    for issuer in self.issuers
+                    for role, job in sorted(roles)
+                ],
             )
             for name, roles, limits in (("REKNIT", scopes - system, storage), ("SYS", system, {}))
         }
@@ -178,19 +241,27 @@ class Authority(msgspec.Struct, kw_only=True):
                 "verify": True,
                 "min_version": "1.3",
                 "timeout": 5,
-                # reknit's clients start with the TLS handshake. After this delay, other clients get a plaintext INFO
-                # message that tells them that TLS is required.
+                # reknit's clients start with the TLS handshake. After this delay, other clients get
+                # a plaintext INFO message that tells them that TLS is required.
                 "handshake_first": "500ms",
             },
         }
-        issuer = self.issuers[0]  # The old issuer is also trusted by holders whose new file has not arrived yet.
+        # The old issuer is also trusted by holders whose new file has not arrived yet.
+        issuer = self.issuers[0]
         expires = int(time.time()) + certificates.MAX_DAYS * DAY
         return {
             "authorities.pem": "".join(one.certificate for one in self.issuers),
             "broker.pem": certificates.issue(
-                issuer.certificate, issuer.key, name="broker", job=ALL_JOBS, host=BROKER_NAME, expires=expires
+                issuer.certificate,
+                issuer.key,
+                name="broker",
+                job=ALL_JOBS,
+                host=BROKER_NAME,
+                expires=expires,
             ),
-            "security.conf": "".join(f"{name}: {json.dumps(value, indent=1)}\n" for name, value in config.items()),
+            "security.conf": "".join(
+                f"{name}: {json.dumps(value, indent=1)}\n" for name, value in config.items()
+            ),
         }
 
     def _account(self, name: str) -> str:
@@ -209,11 +280,17 @@ def _scope(issuer: Issuer, role: str, job: str) -> dict[str, Any]:
 
 
 def read_authority(directory: Path) -> Authority:
-    """Load the certificate authority from a directory. Raise `UsageError` if it is missing or unreadable."""
+    """Load the certificate authority from a directory.
+
+    Raise `UsageError` if it is missing or unreadable.
+    """
     try:
         return msgspec.json.decode((directory / _STATE).read_bytes(), type=Authority)
     except FileNotFoundError:
-        hint = "create one with `reknit secure init`, or run this command on the machine where that was done"
+        hint = (
+            "create one with `reknit secure init`, or run this command on the machine where that "
+            "was done"
+        )
         raise UsageError(f"no certificate authority found in {directory}", hint=hint) from None
     except (OSError, ValueError) as error:
         raise UsageError(
@@ -222,7 +299,10 @@ def read_authority(directory: Path) -> Authority:
 
 
 def create(directory: Path) -> None:
-    """Create a certificate authority and this machine's credentials file. An existing authority is kept."""
+    """Create a certificate authority and this machine's credentials file.
+
+    An existing authority is kept.
+    """
     for path in (directory / "keys", directory / "broker"):
         make_directory(path, 0o700)
     with _locked(directory):
@@ -236,7 +316,10 @@ def create(directory: Path) -> None:
 
 @contextlib.contextmanager
 def editing(directory: Path) -> Iterator[Authority]:
-    """Lock and yield the certificate authority for editing. On exit, save it and regenerate all credentials files."""
+    """Lock and yield the certificate authority for editing.
+
+    On exit, save it and regenerate all credentials files.
+    """
     read_authority(directory)
     with _locked(directory):
         authority = read_authority(directory)
@@ -246,7 +329,10 @@ def editing(directory: Path) -> Iterator[Authority]:
         for name, text in authority.broker_files().items():
             write_private(directory / "broker" / name, text.encode())
         for name in authority.holders:
-            write_private(key_path(directory, name), msgspec.json.format(msgspec.json.encode(authority.key(name))))
+            write_private(
+                key_path(directory, name),
+                msgspec.json.format(msgspec.json.encode(authority.key(name))),
+            )
         for name in before - authority.holders.keys():
             key_path(directory, name).unlink(missing_ok=True)
 

@@ -19,18 +19,27 @@ MAX_DAYS = 3650
 def new_authority() -> tuple[str, str]:
     """Create a certificate authority, and return its certificate and private key."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"reknit authority {secrets.token_hex(4)}")])
+    name = x509.Name(
+        [x509.NameAttribute(NameOID.COMMON_NAME, f"reknit authority {secrets.token_hex(4)}")]
+    )
     draft = _draft(name, name, key, int(time.time()) + 2 * MAX_DAYS * DAY)
-    return _pem(draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True), key, key)
+    return _pem(
+        draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True), key, key
+    )
 
 
-def issue(authority: str, authority_key: str, *, name: str, job: str, host: str, expires: int) -> str:
+def issue(
+    authority: str, authority_key: str, *, name: str, job: str, host: str, expires: int
+) -> str:
     """Issue a certificate for the TLS host name `host`, and return it followed by its new private key."""
     signer = serialization.load_pem_private_key(authority_key.encode(), None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name(
-        [x509.NameAttribute(NameOID.COMMON_NAME, name), x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, job)]
+        [
+            x509.NameAttribute(NameOID.COMMON_NAME, name),
+            x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, job),
+        ]
     )
     uses = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
     draft = (
@@ -47,14 +56,19 @@ def _draft(
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder(issuer, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(datetime.fromtimestamp(min(time.time(), expires) - DAY, UTC))  # Allow for clock skew.
+        # Allow for clock skew.
+        .not_valid_before(datetime.fromtimestamp(min(time.time(), expires) - DAY, UTC))
         .not_valid_after(datetime.fromtimestamp(expires, UTC))
     )
 
 
 def _pem(
-    draft: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer: ec.EllipticCurvePrivateKey
+    draft: x509.CertificateBuilder,
+    key: ec.EllipticCurvePrivateKey,
+    signer: ec.EllipticCurvePrivateKey,
 ) -> tuple[str, str]:
     pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     return draft.sign(signer, hashes.SHA256()).public_bytes(pem).decode(), private.decode()

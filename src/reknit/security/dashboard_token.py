@@ -1,4 +1,7 @@
-"""Derives the dashboard's view token, which may appear in the output of a job. See docs/design/security.md."""
+"""Derives the dashboard's view token, which may appear in the output of a job.
+
+See docs/design/security.md.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The credentials file, which contains everything that a machine needs to connect to a secured cluster.
 
-Processes receive the file's path, never its contents, and call `read_key` for each new connection. The file can
-therefore be replaced while a job is running.
+Processes receive the file's path, never its contents, and call `read_key` for each new connection.
+The file can therefore be replaced while a job is running.
 """
 
 from __future__ import annotations
@@ -21,18 +21,31 @@ from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
 
 Role = Literal["service", "agent", "reader"]
-"""The role of a credentials file. The `agent` role also lets the node's workers connect with the worker role."""
+"""The role of a credentials file.
+
+The `agent` role also lets the node's workers connect with the worker role.
+"""
 ALL_JOBS = "*"
 CONTROL = "control"  # Name of the credentials of the machine that hosts the certificate authority.
 BROKER_NAME = "broker.reknit.invalid"
-"""The fixed host name in the broker's TLS certificate. Clients verify it instead of the address, which may change."""
+"""The fixed host name in the broker's TLS certificate.
+
+Clients verify it instead of the address, which may change.
+"""
 NODE_NAME = "node.reknit.invalid"
-"""The host name in the TLS certificates of nodes that may connect to workers. Read-only credentials do not have it."""
-RENEW = "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` was run"
+"""The host name in the TLS certificates of nodes that may connect to workers.
+
+Read-only credentials do not have it.
+"""
+RENEW = (
+    "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` "
+    "was run"
+)
 DAY = 86_400
 _WARN_DAYS = 30
 _MAX_FILE_BYTES = 1 << 16
-_REREAD_TIMEOUT = 0.25  # Seconds. New connections reread the file on loops that also send heartbeats.
+# Seconds. New connections reread the file on loops that also send heartbeats.
+_REREAD_TIMEOUT = 0.25
 
 _last_read: dict[str, Key] = {}
 _reader = BackgroundWriter("credentials")
@@ -44,7 +57,10 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     authority: str  # The CA certificate, in PEM format.
     identity: str  # The holder's certificate and private key, in PEM format.
     signing: dict[str, Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]]
-    """Maps each role to the seed of the key that signs its NATS users. The broker enforces the role's permissions."""
+    """Maps each role to the seed of the key that signs its NATS users.
+
+    The broker enforces the role's permissions.
+    """
     gossip: str  # Secret for the gossip protocol. See `Key.for_job`.
 
     def __repr__(self) -> str:
@@ -58,12 +74,16 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     role: Role
     job: str  # The only job that the credentials are valid for, or `ALL_JOBS`.
     url: str  # The broker's URL.
-    expires: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)]  # Expiry of the certificates, as Unix time.
+    # Expiry of the certificates, as Unix time.
+    expires: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)]
     account: str  # Public key of the broker's reknit account.
     system_account: str
     secret: str  # Secret from which each job's secret is derived. See `for_job`.
     credentials: Annotated[tuple[Credentials, ...], msgspec.Meta(min_length=1, max_length=2)]
-    """The current credentials. During a key rotation, this holds the old credentials followed by the new ones."""
+    """The current credentials.
+
+    During a key rotation, this holds the old credentials followed by the new ones.
+    """
 
     def __repr__(self) -> str:
         return f"Key({self.name!r})"
@@ -71,7 +91,8 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     def for_job(self, secret: str, job: str) -> str:
         """Derive a job's secret from a `secret` in this credentials file.
 
-        If the file is restricted to one job, `secret` is already specific to that job and is returned unchanged.
+        If the file is restricted to one job, `secret` is already specific to that job and is
+        returned unchanged.
         """
         return derive(secret, job).hex() if self.job == ALL_JOBS else secret
 
@@ -83,15 +104,25 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.expires < time.time():
             raise Unauthorized(
-                f"the credentials file for {self.name!r} expired on {format_date(self.expires)}", hint=RENEW
+                f"the credentials file for {self.name!r} expired on {format_date(self.expires)}",
+                hint=RENEW,
             )
         if ALL_JOBS not in (job, self.job) and job != self.job:
             raise Unauthorized(
-                f"the credentials file for {self.name!r} is valid for job {self.job!r}, not for {job!r}",
-                hint=f"pass --job {self.job}, or create credentials for this job: reknit secure node NAME --job {job}",
+                f"the credentials file for {self.name!r} is valid for job {self.job!r}, not for "
+                f"{job!r}",
+                hint=(
+                    f"pass --job {self.job}, or create credentials for this job: reknit secure "
+                    f"node NAME --job {job}"
+                ),
             )
         soon = self.expires < time.time() + _WARN_DAYS * DAY
-        return f"the credentials file for {self.name!r} expires on {format_date(self.expires)}: {RENEW}" if soon else ""
+        return (
+            f"the credentials file for {self.name!r} expires on {format_date(self.expires)}: "
+            f"{RENEW}"
+            if soon
+            else ""
+        )
 
 
 def key_path(directory: Path, name: str = CONTROL) -> Path:
@@ -110,11 +141,14 @@ def derive(secret: str, purpose: str) -> bytes:
 
 
 def read_key(path: str, *, wait: bool = True) -> Key:
-    """Read a credentials file. If it is unreadable or its file system is slow, return its last valid contents.
+    """Read a credentials file.
+
+    If it is unreadable or its file system is slow, return its last valid contents.
 
     Args:
         path: The credentials file.
-        wait: Whether to wait briefly for a file that was read before. If False, a later call returns its new contents.
+        wait: Whether to wait briefly for a file that was read before. If False, a later call
+            returns its new contents.
 
     Raises:
         UsageError: If this process has never read valid credentials from the path.
@@ -139,8 +173,10 @@ def _load(path: str) -> None:
         if path not in _last_read:
             raise UsageError(
                 f"failed to read the credentials file {path}: {getattr(error, 'strerror', error)}",
-                hint="create one with `reknit secure node NAME` on the broker's machine, copy it here and pass it to "
-                "--nats",
+                hint=(
+                    "create one with `reknit secure node NAME` on the broker's machine, copy it "
+                    "here and pass it to --nats"
+                ),
             ) from None
 
 
@@ -152,14 +188,19 @@ def broker_context(path: str) -> ssl.SSLContext:
 
 @functools.lru_cache(maxsize=16)
 def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl.SSLContext:
-    """Return a mutual TLS 1.3 context that trusts only the given CA certificates. Both arguments are PEM text."""
+    """Return a mutual TLS 1.3 context that trusts only the given CA certificates.
+
+    Both arguments are PEM text.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=authorities)
     if server:
         context.num_tickets = 0  # A resumed session would skip certificate verification.
-    with os.fdopen(memfd.create("reknit-key"), "wb", buffering=0) as file:  # `ssl` loads keys only from files.
+    # `ssl` loads keys only from files.
+    with os.fdopen(memfd.create("reknit-key"), "wb", buffering=0) as file:
         file.write(identity.encode())
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # Never prompt for a password.
+        # Never prompt for a password.
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
     return context

@@ -19,7 +19,9 @@ class NKey:
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         raw = bytes([kind]) + self._key.public_key().public_bytes_raw()
-        self.public = base64.b32encode(raw + binascii.crc_hqx(raw, 0).to_bytes(2, "little")).decode()
+        self.public = base64.b32encode(
+            raw + binascii.crc_hqx(raw, 0).to_bytes(2, "little")
+        ).decode()
 
     def sign(self, text: str) -> str:
         """Return the base64url-encoded signature of `text`."""

@@ -1,7 +1,7 @@
 """The subjects that each role may publish and subscribe to on a secured broker.
 
-Everything that is not listed is denied, including newly added event types. The broker replaces `{{…}}` templates with
-each user's public key, name or job.
+Everything that is not listed is denied, including newly added event types. The broker replaces
+`{{…}}` templates with each user's public key, name or job.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ _EVENTS = {
     },
     # The launcher and CLI commands that use a node's credentials file also have this role.
     "agent": {
-        "checkpoint": "requested committed failed",  # `reknit.State` commits its checkpoints itself.
+        # `reknit.State` commits its checkpoints itself.
+        "checkpoint": "requested committed failed",
         "job": "restart history_changed history_refused "
         "requested remembered end imports hosts scaled drain stop chaos milestone resume_checked "
         "last_step loss_spikes numerical_fault usable_sizes",
@@ -43,7 +44,10 @@ _EVENTS = {
 
 
 def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
-    """Return the subjects that a role may publish to and subscribe to. Services have access to all jobs."""
+    """Return the subjects that a role may publish to and subscribe to.
+
+    Services have access to all jobs.
+    """
     if role == "system":
         return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
     subscribe = [_INBOX, "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
@@ -52,13 +56,19 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     publish += ["$JS.FC.>"]  # Flow control for push consumers.
     if role == "service":
         both = [f"{ROOT}.>", service_subject("*", "*"), "$SRV.>"]
-        publish += [f"{_API}.STREAM.{operation}.*" for operation in ("CREATE", "UPDATE", "DELETE", "PURGE", "MSG.GET")]
+        publish += [
+            f"{_API}.STREAM.{operation}.*"
+            for operation in ("CREATE", "UPDATE", "DELETE", "PURGE", "MSG.GET")
+        ]
         publish += [f"{_API}.CONSUMER.{operation}.*.>" for operation in ("CREATE", "MSG.NEXT")]
         return [*publish, *both, f"{DATA}.>", "_INBOX.>"], [*subscribe, *both, f"{LIVE}.>"]
     subscribe += [f"{LIVE}.*.{job}.>"]
-    publish += [f"{_API}.CONSUMER.CREATE.*.*.*.{job}.>"]  # The broker enforces this as the consumer's filter.
+    # The broker enforces this as the consumer's filter.
+    publish += [f"{_API}.CONSUMER.CREATE.*.*.*.{job}.>"]
     publish += [
-        f"{root_of(area)}.{job}.{area}.{what}" for area, kinds in _EVENTS[role].items() for what in kinds.split()
+        f"{root_of(area)}.{job}.{area}.{what}"
+        for area, kinds in _EVENTS[role].items()
+        for what in kinds.split()
     ]
     heartbeats = f"{ROOT}.{job}.heartbeat."
     if role == "worker":
@@ -67,6 +77,7 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     publish += ["$SRV.PING", *(service_subject(name, "ping") for name in _SERVICES)]
     if role == "reader":
         return [*publish, service_subject(f"run-{job}", "*")], subscribe
-    # Allow inboxes instead of NATS `allow_responses`, which lets a client publish anywhere by sending itself a request.
+    # Allow inboxes instead of NATS `allow_responses`, which lets a client publish anywhere by
+    # sending itself a request.
     served = [service_subject(f"{name}-{job}", "*") for name in ("run", "agent", "output")]
     return [*publish, *served, heartbeats + "{{name()}}", "_INBOX.>"], [*subscribe, *served]

@@ -1,12 +1,15 @@
-"""Distributed tracing with OpenTelemetry. Each incident, such as a worker failure, is one trace across processes.
+"""Distributed tracing with OpenTelemetry.
 
-A trace starts with a `Root` span, which has no duration and is exported immediately. A trace about a worker is started
-by a different process, so that the root span is not lost if the worker crashes. Any process that has the trace's W3C
-`traceparent` value can call `add` to record a completed child span. If `setup` has not been called or the `traceparent`
-is empty, these calls do nothing.
+Each incident, such as a worker failure, is one trace across processes.
 
-All spans are direct children of the root. Recovery happens after the failure and on other hosts, and Jaeger would
-interpret a child span outside its parent's duration as clock skew and shift its timestamps.
+A trace starts with a `Root` span, which has no duration and is exported immediately. A trace about
+a worker is started by a different process, so that the root span is not lost if the worker crashes.
+Any process that has the trace's W3C `traceparent` value can call `add` to record a completed child
+span. If `setup` has not been called or the `traceparent` is empty, these calls do nothing.
+
+All spans are direct children of the root. Recovery happens after the failure and on other hosts,
+and Jaeger would interpret a child span outside its parent's duration as clock skew and shift its
+timestamps.
 """
 
 from __future__ import annotations
@@ -42,10 +45,13 @@ _owner = 0  # PID that created the provider. A forked child must not write to it
 
 
 def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None:
-    """Start recording this process's spans if tracing is enabled in the environment. Repeated calls have no effect.
+    """Start recording this process's spans if tracing is enabled in the environment.
 
-    Call this after forking. `service` is the kind of process, and `instance` identifies it among those of its kind.
-    Keyword arguments such as `job`, `run`, `node` and `worker` become `reknit.*` resource attributes.
+    Repeated calls have no effect.
+
+    Call this after forking. `service` is the kind of process, and `instance` identifies it among
+    those of its kind. Keyword arguments such as `job`, `run`, `node` and `worker` become `reknit.*`
+    resource attributes.
     """
     global _provider, _tracer, _owner, _ids  # noqa: PLW0603 - one provider per process
     if _provider is not None and _owner == os.getpid():
@@ -58,7 +64,11 @@ def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None
     _provider = span_exporters.provider(
         service, instance, reknit_attributes, directory=Path(directory) if directory else None
     )
-    _ids = _provider.id_generator if isinstance(_provider.id_generator, span_exporters.TraceIds) else None
+    _ids = (
+        _provider.id_generator
+        if isinstance(_provider.id_generator, span_exporters.TraceIds)
+        else None
+    )
     _tracer = _provider.get_tracer("reknit")
     _owner = os.getpid()
 
@@ -71,8 +81,8 @@ class Root:
         at: Unix time in nanoseconds. 0 means now.
         error: The error message, if the span represents a failure.
         attributes: Span attributes, to which the prefix `reknit.` is added.
-        named: A string from which the trace ID is derived, so that several processes can use the same trace without
-            communicating. Only one of them should send the root.
+        named: A string from which the trace ID is derived, so that several processes can use the
+            same trace without communicating. Only one of them should send the root.
     """
 
     def __init__(
@@ -85,7 +95,8 @@ class Root:
         named: str = "",
     ) -> None:
         self._at = at or time.time_ns()
-        # Use an empty context, so that a span opened by the user's script does not become the parent.
+        # Use an empty context, so that a span opened by the user's script does not become the
+        # parent.
         with _ids.named(named) if named and _ids is not None else contextlib.nullcontext():
             self._span = _start(name, Context(), self._at, error, attributes or {})
         carrier: dict[str, str] = {}
@@ -99,12 +110,21 @@ class Root:
             threading.Thread(target=flush, name="trace", daemon=True).start()
 
     def end(self, at: int = 0) -> None:
-        """Record the root span, to be exported with the next batch. It has a duration only if ``at`` is given."""
+        """Record the root span, to be exported with the next batch.
+
+        It has a duration only if ``at`` is given.
+        """
         self._span.end(at or self._at)
 
 
 def add(
-    trace: str, name: str, start: int, end: int, *, error: str = "", attributes: Mapping[str, Value] | None = None
+    trace: str,
+    name: str,
+    start: int,
+    end: int,
+    *,
+    error: str = "",
+    attributes: Mapping[str, Value] | None = None,
 ) -> None:
     """Record a completed span as a child of the root span that the W3C `traceparent` value `trace` identifies.
 
@@ -134,7 +154,9 @@ def flush(timeout: float = 2.0) -> None:
         state_files.writer.flush(timeout)
 
 
-def _start(name: str, context: Context, at: int, error: str, attributes: Mapping[str, Value]) -> otel.Span:
+def _start(
+    name: str, context: Context, at: int, error: str, attributes: Mapping[str, Value]
+) -> otel.Span:
     reknit_attributes = {f"reknit.{key}": value for key, value in attributes.items()}
     span = _tracer.start_span(name, context, attributes=reknit_attributes, start_time=at)
     if error:

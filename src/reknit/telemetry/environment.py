@@ -6,7 +6,8 @@ import importlib.util
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
-_GRPC_PORT, _HTTP_PORT = 4317, 4318
+_GRPC_PORT = 4317
+_HTTP_PORT = 4318
 
 
 def disabled(env: Mapping[str, str]) -> bool:
@@ -17,16 +18,26 @@ def disabled(env: Mapping[str, str]) -> bool:
 def exporters(env: Mapping[str, str]) -> list[str]:
     """Return the names of the configured OpenTelemetry trace exporters.
 
-    The default is `otlp` if an OTLP endpoint is set, and no exporter otherwise. This differs from the specification,
-    which exports to localhost, where most users run no collector.
+    The default is `otlp` if an OTLP endpoint is set, and no exporter otherwise. This differs from
+    the specification, which exports to localhost, where most users run no collector.
     """
-    configured = [name.strip() for name in env.get("OTEL_TRACES_EXPORTER", "").split(",") if name.strip()]
-    return [name for name in configured if name != "none"] if configured else ["otlp"] if _address(env) else []
+    configured = [
+        name.strip() for name in env.get("OTEL_TRACES_EXPORTER", "").split(",") if name.strip()
+    ]
+    return (
+        [name for name in configured if name != "none"]
+        if configured
+        else ["otlp"]
+        if _address(env)
+        else []
+    )
 
 
 def protocol(env: Mapping[str, str]) -> str:
     """Return the OTLP protocol for traces, which defaults to `http/protobuf`."""
-    configured = env.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or env.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    configured = env.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or env.get(
+        "OTEL_EXPORTER_OTLP_PROTOCOL"
+    )
     return (configured or "http/protobuf").strip()
 
 
@@ -34,33 +45,38 @@ def configuration_warning(env: Mapping[str, str]) -> str:
     """Return a one-line warning if the OTLP configuration looks wrong, and "" otherwise."""
     if disabled(env) or "otlp" not in exporters(env):
         return ""
-    chosen, address = protocol(env), _address(env)
+    chosen = protocol(env)
+    address = _address(env)
     port = _port(address)
     if chosen not in {"grpc", "http/protobuf"}:
         return (
-            f"no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL={chosen} is not supported; set it to http/protobuf or "
-            "grpc"
+            f"no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL={chosen} is not supported; set it "
+            "to http/protobuf or grpc"
         )
     if chosen == "grpc" and importlib.util.find_spec("grpc") is None:
         return (
-            "no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL=grpc needs `pip install 'reknit[grpc]'`; "
-            f"or set it to http/protobuf and send to port {_HTTP_PORT}"
+            "no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL=grpc needs `pip install "
+            f"'reknit[grpc]'`; or set it to http/protobuf and send to port {_HTTP_PORT}"
         )
     if chosen == "grpc" and port == _HTTP_PORT:
         return (
-            f"traces may not arrive: the protocol is gRPC, but {address} is the standard HTTP port; use port "
-            f"{_GRPC_PORT}"
+            f"traces may not arrive: the protocol is gRPC, but {address} is the standard HTTP "
+            f"port; use port {_GRPC_PORT}"
         )
     if chosen != "grpc" and port == _GRPC_PORT:
         return (
-            f"traces may not arrive: the protocol is HTTP, but {address} is the standard gRPC port; use port "
-            f"{_HTTP_PORT}, or set OTEL_EXPORTER_OTLP_PROTOCOL=grpc"
+            f"traces may not arrive: the protocol is HTTP, but {address} is the standard gRPC "
+            f"port; use port {_HTTP_PORT}, or set OTEL_EXPORTER_OTLP_PROTOCOL=grpc"
         )
     return ""
 
 
 def _address(env: Mapping[str, str]) -> str:
-    return env.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or env.get("OTEL_EXPORTER_OTLP_ENDPOINT") or ""
+    return (
+        env.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+        or env.get("OTEL_EXPORTER_OTLP_ENDPOINT")
+        or ""
+    )
 
 
 def _port(address: str) -> int | None:

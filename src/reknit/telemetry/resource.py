@@ -18,8 +18,8 @@ _MACHINE = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, str]) -> Resource:
     """Return the OpenTelemetry resource for this process.
 
-    `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` can override the service and host attributes. They cannot
-    override the instance attributes, because all processes inherit the same variables.
+    `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` can override the service and host attributes.
+    They cannot override the instance attributes, because all processes inherit the same variables.
     """
     addresses = _addresses()
     defaults: dict[str, AnyValue] = {
@@ -37,7 +37,9 @@ def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, 
         "process.pid": os.getpid(),
     }
     identity |= {f"reknit.{key}": value for key, value in reknit_attributes.items() if value}
-    return Resource.create(defaults).merge(OTELResourceDetector().detect()).merge(Resource(identity))
+    return (
+        Resource.create(defaults).merge(OTELResourceDetector().detect()).merge(Resource(identity))
+    )
 
 
 def _machine() -> str:

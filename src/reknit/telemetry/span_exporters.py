@@ -1,8 +1,8 @@
 """Exports spans to reknit's JSON Lines trace file and to the exporters configured by `OTEL_*` variables.
 
-A thread appends each span to the file as soon as it ends, in case the process is killed. The file contains every
-span regardless of sampling. Collectors receive spans according to `OTEL_TRACES_SAMPLER`, `OTEL_TRACES_EXPORTER` and
-`OTEL_EXPORTER_OTLP_*`.
+A thread appends each span to the file as soon as it ends, in case the process is killed. The file
+contains every span regardless of sampling. Collectors receive spans according to
+`OTEL_TRACES_SAMPLER`, `OTEL_TRACES_EXPORTER` and `OTEL_EXPORTER_OTLP_*`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ _log = log.get("telemetry")
 def provider(
     service: str, instance: str, reknit_attributes: Mapping[str, str], *, directory: Path | None
 ) -> TracerProvider:
-    """Create a tracer provider for this process. The global provider is left to the user's script."""
+    """Create a tracer provider for this process.
+
+    The global provider is left to the user's script.
+    """
     tracer_provider = TracerProvider(
         resource=build_resource(service, instance, reknit_attributes), id_generator=TraceIds()
     )
@@ -51,7 +54,9 @@ def provider(
         delay = None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500
         timeout_ms = None if "OTEL_BSP_EXPORT_TIMEOUT" in os.environ else 2000
         tracer_provider.add_span_processor(
-            BatchSpanProcessor(exporter, schedule_delay_millis=delay, export_timeout_millis=timeout_ms)
+            BatchSpanProcessor(
+                exporter, schedule_delay_millis=delay, export_timeout_millis=timeout_ms
+            )
         )
     isolate_exporter_randomness()
     return tracer_provider
@@ -64,16 +69,22 @@ def _exporters(env: Mapping[str, str]) -> list[SpanExporter]:
             found.append(_exporter(name, env))
         except Exception as error:  # noqa: BLE001 - third-party code must not stop training
             _log.warning(
-                "failed to create a trace exporter; its traces will not be sent", exporter=name, reason=str(error)
+                "failed to create a trace exporter; its traces will not be sent",
+                exporter=name,
+                reason=str(error),
             )
     return found
 
 
 def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
     if name == "otlp":
-        name = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}.get(environment.protocol(env), name)
+        name = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}.get(
+            environment.protocol(env), name
+        )
     # Entry points cover both the SDK's exporters and third-party ones.
-    (entry, *_) = importlib.metadata.entry_points(group="opentelemetry_traces_exporter", name=name) or (None,)
+    (entry, *_) = importlib.metadata.entry_points(
+        group="opentelemetry_traces_exporter", name=name
+    ) or (None,)
     if entry is None:
         raise LookupError(f"no exporter {name!r} is installed")
     keep_timeout = not name.startswith("otlp") or "OTEL_EXPORTER_OTLP_TIMEOUT" in env
@@ -84,8 +95,8 @@ def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
 class TraceIds(RandomIdGenerator):
     """Generates OpenTelemetry trace and span IDs, either randomly or deterministically from a name.
 
-    The SDK's default generator uses Python's global RNG. All workers seed that identically, so their IDs would collide,
-    and using it would change the script's random numbers.
+    The SDK's default generator uses Python's global RNG. All workers seed that identically, so
+    their IDs would collide, and using it would change the script's random numbers.
     """
 
     def __init__(self) -> None:
@@ -103,12 +114,14 @@ class TraceIds(RandomIdGenerator):
 
     def generate_trace_id(self) -> int:
         """Return a random trace ID, or a deterministic one inside the `named` context manager."""
-        wanted, self._wanted.trace = getattr(self._wanted, "trace", 0), 0
+        wanted = getattr(self._wanted, "trace", 0)
+        self._wanted.trace = 0
         return wanted or 1 + secrets.randbelow(2**128 - 1)
 
     def generate_span_id(self) -> int:
         """Return a random span ID, or a deterministic one inside the `named` context manager."""
-        wanted, self._wanted.span = getattr(self._wanted, "span", 0), 0
+        wanted = getattr(self._wanted, "span", 0)
+        self._wanted.span = 0
         return wanted or 1 + secrets.randbelow(2**64 - 1)
 
 
@@ -129,7 +142,9 @@ class _RecordAll(Sampler):
         trace_state: TraceState | None = None,
     ) -> SamplingResult:
         """Return the wrapped sampler's decision, with `DROP` replaced by `RECORD_ONLY`."""
-        result = self._chosen.should_sample(parent_context, trace_id, name, kind, attributes, links, trace_state)
+        result = self._chosen.should_sample(
+            parent_context, trace_id, name, kind, attributes, links, trace_state
+        )
         if result.decision is Decision.DROP:
             return SamplingResult(Decision.RECORD_ONLY, attributes, result.trace_state)
         return result
@@ -149,7 +164,9 @@ class _File(SpanProcessor):
     def _warn_once(self, error: OSError) -> None:
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("failed to write to the trace file", file=str(self._file.path), reason=str(error))
+            _log.warning(
+                "failed to write to the trace file", file=str(self._file.path), reason=str(error)
+            )
 
     def on_end(self, span: ReadableSpan) -> None:
         """Append a finished span to the trace file as one line of JSON."""
@@ -158,7 +175,8 @@ class _File(SpanProcessor):
 
 def _plain(span: ReadableSpan) -> dict[str, object]:
     """Convert a span to a JSON-serializable dict, with times as Unix nanoseconds."""
-    context, resource_attributes = span.get_span_context(), span.resource.attributes
+    context = span.get_span_context()
+    resource_attributes = span.resource.attributes
     return {
         "name": span.name,
         "service": resource_attributes.get("service.name"),

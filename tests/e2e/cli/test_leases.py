@@ -12,7 +12,8 @@ from support.launchers import WITHOUT_TORCH, Sandbox
 from support.runs.probes import events, poll
 from support.timeouts import TIMEOUT
 
-# Each attempt at a shard appends a line to that shard's file. The files "kill" and "raise" inject faults into f4.
+# Each attempt at a shard appends a line to that shard's file. The files "kill" and "raise" inject
+# faults into f4.
 SCRIPT = """
 import os, pathlib, signal, time
 import reknit
@@ -39,10 +40,15 @@ def script(sandbox: Sandbox) -> Path:
 
 
 def attempts(sandbox: Sandbox) -> dict[str, int]:
-    return {file.name: len(file.read_text().splitlines()) for file in (sandbox.directory / "attempts").iterdir()}
+    return {
+        file.name: len(file.read_text().splitlines())
+        for file in (sandbox.directory / "attempts").iterdir()
+    }
 
 
-def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(sandbox: Sandbox, script: Path) -> None:
+def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(
+    sandbox: Sandbox, script: Path
+) -> None:
     first = sandbox.start("run", "--ring", "--job", "j", "--nproc-per-node", "2", "s.py")
     until(lambda: len(attempts(sandbox)) == 2, "both workers to start a shard", TIMEOUT)
     poll(lambda: sandbox.json("status")["leases"][0]["held"] == 2, "two leased shards")
@@ -59,9 +65,16 @@ def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(san
     assert not (sandbox.directory / "kill").exists()
     assert attempts(sandbox)["f4"] >= 2
     (lease,) = sandbox.json("shards", "ls")
-    assert (lease["lease"], lease["shards"], lease["done"], lease["failed_shards"]) == ("files", 10, 10, 0)
+    assert (lease["lease"], lease["shards"], lease["done"], lease["failed_shards"]) == (
+        "files",
+        10,
+        10,
+        0,
+    )
     assert [event["workers"] for event in events(sandbox, "j", "job.scaled")] == [3]
-    assert [file.read_bytes() for file in sandbox.home.glob("data/data/*/*")] == [script.read_bytes()]
+    assert [file.read_bytes() for file in sandbox.home.glob("data/data/*/*")] == [
+        script.read_bytes()
+    ]
     sandbox.assert_no_processes()
 
 

@@ -33,15 +33,20 @@ with reknit.join(state) as ring:
 
 
 def run_on_terminal(sandbox: Sandbox, *args: str) -> str:
-    """Run `reknit run` on a pseudo-terminal with 80 columns, and return everything that it wrote."""
+    """Run `reknit run` on a pseudo-terminal with 80 columns, and return everything that it
+    wrote.
+    """
     controller, terminal = os.openpty()
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
     env = sandbox.env | {"TERM": "xterm", "NO_COLOR": "1", "PYTHONIOENCODING": "utf-8"}
-    process = subprocess.Popen([*REKNIT, "run", *args], env=env, stdin=terminal, stdout=terminal, stderr=terminal)
+    process = subprocess.Popen(
+        [*REKNIT, "run", *args], env=env, stdin=terminal, stdout=terminal, stderr=terminal
+    )
     os.close(terminal)
     written = b""
     try:
-        with contextlib.suppress(OSError):  # Reading fails with EIO after the last process has closed the terminal.
+        # Reading fails with EIO after the last process has closed the terminal.
+        with contextlib.suppress(OSError):
             while chunk := os.read(controller, 65536):
                 written += chunk
         assert process.wait(TIMEOUT) == 0, written.decode()
@@ -53,7 +58,9 @@ def run_on_terminal(sandbox: Sandbox, *args: str) -> str:
 
 
 def test_script_output_scrolls_above_one_progress_bar(sandbox: Sandbox) -> None:
-    written = run_on_terminal(sandbox, "--ring", "--nproc-per-node", "2", str(sandbox.script("train.py", RING_SCRIPT)))
+    written = run_on_terminal(
+        sandbox, "--ring", "--nproc-per-node", "2", str(sandbox.script("train.py", RING_SCRIPT))
+    )
     rows = [row.split(ERASE_LINE) for row in written.split("\r\n")]
     erased, visible = [text for row in rows for text in row[:-1]], [row[-1] for row in rows]
 
@@ -66,7 +73,9 @@ def test_script_output_scrolls_above_one_progress_bar(sandbox: Sandbox) -> None:
 
 
 def test_restart_mode_draws_no_progress_bar(sandbox: Sandbox) -> None:
-    script = sandbox.script("own_bar.py", "import time\nprint('own bar 50%', end='\\r', flush=True)\ntime.sleep(1)\n")
+    script = sandbox.script(
+        "own_bar.py", "import time\nprint('own bar 50%', end='\\r', flush=True)\ntime.sleep(1)\n"
+    )
     written = run_on_terminal(sandbox, str(script))
     assert "own bar 50%\r" in written
     assert ERASE_LINE not in written
@@ -74,7 +83,9 @@ def test_restart_mode_draws_no_progress_bar(sandbox: Sandbox) -> None:
 
 def test_healthy_run_logs_only_a_few_lines(sandbox: Sandbox) -> None:
     script = str(sandbox.script("train.py", RING_SCRIPT))
-    run = sandbox.call("run", "--ring", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script)
+    run = sandbox.call(
+        "run", "--ring", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script
+    )
     notices = [line for line in run.err if line.startswith("reknit: ")]
     assert any("samples/s" in line for line in notices), run.shown
     assert len(notices) <= 9, run.shown  # A slow machine adds progress lines to the usual seven.

@@ -1,4 +1,7 @@
-"""Commands that inspect or change a running ring mode job. The tests share the job, and the last one finishes it."""
+"""Commands that inspect or change a running ring mode job.
+
+The tests share the job, and the last one finishes it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,14 @@ import pytest
 
 from support.ipv6 import has_ipv6
 from support.launchers import Command, Sandbox
-from support.runs.probes import TRAINING, committed_steps, latest_checkpoint_step, members, poll, wait_for_steps
+from support.runs.probes import (
+    TRAINING,
+    committed_steps,
+    latest_checkpoint_step,
+    members,
+    poll,
+    wait_for_steps,
+)
 from support.timeouts import TIMEOUT
 
 
@@ -19,7 +29,9 @@ def run(module_sandbox: Sandbox) -> Command:
     """Three workers, which communicate over IPv6 if it is available."""
     host = ("--host", "::1") if has_ipv6() else ()
     script = str(module_sandbox.script("train.py", TRAINING))
-    run = module_sandbox.start("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "3", *host, script)
+    run = module_sandbox.start(
+        "run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "3", *host, script
+    )
     wait_for_steps(run, 5)
     return run
 
@@ -34,7 +46,10 @@ def test_killed_worker_is_replaced_over_ipv6(sandbox: Sandbox, run: Command) -> 
     before = members(sandbox, "t")
     assert [member["address"].rpartition(":")[0] for member in before.values()] == ["[::1]"] * 3
     os.kill(before["n-2"]["pid"], signal.SIGKILL)
-    poll(lambda: members(sandbox, "t").get("n-2", before["n-2"])["pid"] != before["n-2"]["pid"], "the replacement")
+    poll(
+        lambda: members(sandbox, "t").get("n-2", before["n-2"])["pid"] != before["n-2"]["pid"],
+        "the replacement",
+    )
     wait_for_steps(run)
 
 
@@ -55,16 +70,24 @@ def test_scale_replaces_a_drained_worker(sandbox: Sandbox) -> None:
 
 def test_ledger_show_attributes_a_sample_to_the_worker_of_its_slot(sandbox: Sandbox) -> None:
     show = ("ledger", "show", "--job", "t")
-    use = json.loads(poll(lambda: sandbox.call(*show, "--sample", "5", "--jsonl", code=None).out, "a record")[0])
+    use = json.loads(
+        poll(lambda: sandbox.call(*show, "--sample", "5", "--jsonl", code=None).out, "a record")[0]
+    )
     spans = map(json.loads, sandbox.call(*show, "--jsonl").out)
     (span,) = (span for span in spans if span["first"] <= use["step"] <= span["last"])
-    assert use["worker"] == next(part["worker"] for part in span["ranges"] if use["slot"] < part["end"])
+    assert use["worker"] == next(
+        part["worker"] for part in span["ranges"] if use["slot"] < part["end"]
+    )
     first_row = sandbox.call(*show, "--sample", "5").out[1]
-    assert (use["epoch"], first_row.split()[0]) == (0, "1"), "tables count epochs from 1, as progress lines do"
+    assert (use["epoch"], first_row.split()[0]) == (0, "1"), (
+        "tables count epochs from 1, as progress lines do"
+    )
     sandbox.call(*show, "--sample", "99999999", code=2)
 
 
-def test_draining_the_last_node_stops_the_job_with_a_checkpoint(sandbox: Sandbox, run: Command) -> None:
+def test_draining_the_last_node_stops_the_job_with_a_checkpoint(
+    sandbox: Sandbox, run: Command
+) -> None:
     follow = sandbox.start("events", "--follow", "--json", "--area", "world,shards", "--job", "t")
     follow.until("world.changed")
     sandbox.call("drain", "n", "--job", "t")

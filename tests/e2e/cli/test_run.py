@@ -35,7 +35,9 @@ def without_torch(sandbox: Sandbox) -> None:
 
 
 def test_completed_job_can_be_inspected_and_its_name_reused(sandbox: Sandbox) -> None:
-    sandbox.script("hello.py", "import sys\nprint(sys.argv[1:])\nprint('to stderr', file=sys.stderr)\n")
+    sandbox.script(
+        "hello.py", "import sys\nprint(sys.argv[1:])\nprint('to stderr', file=sys.stderr)\n"
+    )
     run = sandbox.call("run", "--job", "hello", "hello.py", "--nodes", "3", "--", "--x", "-v")
     assert run.out == ["['--nodes', '3', '--', '--x', '-v']"]
     assert any("to stderr" in line for line in run.err)
@@ -65,17 +67,26 @@ def test_ring_job_reports_the_traceback_last_and_does_not_restart_when_script_fa
     sandbox.assert_no_processes()
 
 
-def test_restart_job_fails_after_one_restart_when_script_rejects_its_arguments(sandbox: Sandbox) -> None:
+def test_restart_job_fails_after_one_restart_when_script_rejects_its_arguments(
+    sandbox: Sandbox,
+) -> None:
     """The script's exit code 2 must not be mistaken for a usage error of the launcher."""
-    source = "import argparse\np = argparse.ArgumentParser()\np.add_argument('--rate', required=True)\np.parse_args()"
+    source = (
+        "import argparse\np = argparse.ArgumentParser()\np.add_argument('--rate', "
+        "required=True)\np.parse_args()"
+    )
     run = sandbox.call("run", "--job", "j", str(sandbox.script("s.py", source)), code=1)
     assert "--rate" in "\n".join(run.err[-12:])
     assert len(events(sandbox, "j", "worker.failed")) == 2
     sandbox.assert_no_processes()
 
 
-def test_second_ctrl_c_kills_everything_and_stop_finishes_the_interrupted_job(sandbox: Sandbox) -> None:
-    run = sandbox.start("run", "--job", "j", "--grace", "1000", str(sandbox.script("s.py", IGNORES_SIGNALS)))
+def test_second_ctrl_c_kills_everything_and_stop_finishes_the_interrupted_job(
+    sandbox: Sandbox,
+) -> None:
+    run = sandbox.start(
+        "run", "--job", "j", "--grace", "1000", str(sandbox.script("s.py", IGNORES_SIGNALS))
+    )
     wait_for_scripts(run)
     run.signal(signal.SIGINT)
     run.until("SIGINT")
@@ -115,7 +126,9 @@ def test_second_launcher_joins_the_control_plane_of_the_first(sandbox: Sandbox) 
     sandbox.assert_no_processes()
 
 
-def test_second_launcher_gives_up_when_the_launcher_with_the_broker_does_not_return(sandbox: Sandbox) -> None:
+def test_second_launcher_gives_up_when_the_launcher_with_the_broker_does_not_return(
+    sandbox: Sandbox,
+) -> None:
     sandbox.script("s.py", GATED)
     command = ("run", "--job=j", "--nnodes=1:2", "--last-call=0")
     first = sandbox.start(*command, "--node=a", "s.py")
@@ -138,7 +151,9 @@ def test_launcher_restarts_broker_services_and_agent(sandbox: Sandbox) -> None:
         killed = sandbox.pids(name)[0]
         os.kill(killed, signal.SIGKILL)
         poll(
-            lambda name=name, killed=killed: (set(sandbox.pids(name)) - {killed}) & recorded_pids(sandbox),
+            lambda name=name, killed=killed: (
+                (set(sandbox.pids(name)) - {killed}) & recorded_pids(sandbox)
+            ),
             f"a new {name} in run.json",
         )
     os.kill(events(sandbox, "j", "node.joined")[-1]["pid"], signal.SIGKILL)
@@ -148,7 +163,9 @@ def test_launcher_restarts_broker_services_and_agent(sandbox: Sandbox) -> None:
     sandbox.assert_no_processes()
 
 
-def test_job_is_listed_as_interrupted_when_its_membership_service_keeps_crashing(sandbox: Sandbox) -> None:
+def test_job_is_listed_as_interrupted_when_its_membership_service_keeps_crashing(
+    sandbox: Sandbox,
+) -> None:
     run = sandbox.start("run", "--job", "j", str(sandbox.script("s.py", GATED)))
     wait_for_scripts(run)
 
@@ -165,7 +182,9 @@ def test_job_is_listed_as_interrupted_when_its_membership_service_keeps_crashing
     sandbox.assert_no_processes()
 
 
-def test_local_job_listens_only_on_loopback_and_reports_a_dashboard_port_in_use_once(sandbox: Sandbox) -> None:
+def test_local_job_listens_only_on_loopback_and_reports_a_dashboard_port_in_use_once(
+    sandbox: Sandbox,
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         port = occupied.getsockname()[1]
         sandbox.env["REKNIT_MONITOR_PORT"] = str(port)

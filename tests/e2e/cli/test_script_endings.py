@@ -1,7 +1,8 @@
 """The ways in which a ring mode script can end.
 
 Several cases come from public reports: huggingface/transformers#28544 (early stopping),
-Lightning-AI/pytorch-lightning#1455 (a SIGTERM handler) and #2940 (folds), sdatkinson/neural-amp-modeler#501 (Ctrl-C).
+Lightning-AI/pytorch-lightning#1455 (a SIGTERM handler) and #2940 (folds),
+sdatkinson/neural-amp-modeler#501 (Ctrl-C).
 """
 
 from __future__ import annotations
@@ -44,11 +45,21 @@ def train(step, seconds=0.0):
 def start(sandbox: Sandbox, source: str, workers: int, *options: str) -> Command:
     script = str(sandbox.script("train.py", SETUP + source))
     return sandbox.start(
-        "run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", str(workers), *options, script
+        "run",
+        "--ring",
+        "--job",
+        "t",
+        "--node",
+        "n",
+        "--nproc-per-node",
+        str(workers),
+        *options,
+        script,
     )
 
 
-# The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last step is 143.
+# The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last
+# step is 143.
 EARLY_STOPPING = """
 kill = pathlib.Path("kill")
 state = reknit.State(model=model, optimizer=optimizer, best=float("inf"), bad_epochs=0)
@@ -75,7 +86,9 @@ def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(sandbox:
     assert run.wait(TIMEOUT) == 0, run.shown
     assert not (sandbox.directory / "kill").exists()
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True)
+    baseline = subprocess.check_output(
+        [sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True
+    )
     assert baseline.startswith("END 143 ")
     assert set(re.findall(r"END .*", run.shown)) == {baseline.strip()}
     assert latest_checkpoint_step(sandbox, "t") == 144
@@ -98,23 +111,30 @@ with reknit.join(state) as ring:
 
 def test_only_the_signaled_worker_leaves_when_script_handles_sigterm(sandbox: Sandbox) -> None:
     run = start(sandbox, SIGTERM_HANDLER, 4)
-    until(lambda: len(list(sandbox.directory.glob("*.trains"))) == 4, "all workers to train", TIMEOUT)
+    until(
+        lambda: len(list(sandbox.directory.glob("*.trains"))) == 4, "all workers to train", TIMEOUT
+    )
     pids = {name: member["pid"] for name, member in members(sandbox, "t").items()}
 
     sandbox.call("scale", "2", "--job", "t")
     poll(lambda: members(sandbox, "t").keys() == {"n-0", "n-1"}, "n-2 and n-3 to leave")
     os.kill(pids["n-1"], signal.SIGTERM)
-    poll(lambda: set(pids.values()) & sandbox.processes().keys() == {pids["n-0"]}, "all workers but n-0 to exit")
+    poll(
+        lambda: set(pids.values()) & sandbox.processes().keys() == {pids["n-0"]},
+        "all workers but n-0 to exit",
+    )
     assert {file.name for file in sandbox.directory.glob("*.pt")} == {"n-1.pt", "n-3.pt"}
 
     (sandbox.directory / "n-0.trains").unlink()
     until((sandbox.directory / "n-0.trains").exists, "n-0 to continue", TIMEOUT)
     sandbox.call("stop", "--job", "t")
-    assert run.wait(TIMEOUT) in {0, 143}, run.shown  # The last worker's handler can end the loop first.
+    # The last worker's handler can end the loop first.
+    assert run.wait(TIMEOUT) in {0, 143}, run.shown
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
 
-# With one slot, one of the two workers is idle. The other one is preempted, and its script leaves the loop.
+# With one slot, one of the two workers is idle. The other one is preempted, and its script leaves
+# the loop.
 PREEMPTED_OWNER = """
 signal.signal(signal.SIGTERM, lambda *_: None)
 preempt = pathlib.Path("preempt")
@@ -139,7 +159,9 @@ def test_idle_worker_resumes_a_run_that_all_other_workers_have_left(sandbox: San
     assert not (sandbox.directory / "preempt").exists()
 
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output([sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True)
+    baseline = subprocess.check_output(
+        [sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True
+    )
     assert re.findall(r"END .*", run.shown) == [baseline.strip()], run.shown
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
 
@@ -164,7 +186,8 @@ def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -
     run.until("training 3", TIMEOUT)
     run.signal(signal.SIGINT)
     assert run.wait(TIMEOUT) == 130, run.shown
-    assert "caught-interrupt" in run.shown  # Ctrl-C drains the workers separately, so one can leave before the end.
+    # Ctrl-C drains the workers separately, so one can leave before the end.
+    assert "caught-interrupt" in run.shown
     assert (sandbox.directory / "final.pt").exists()
     assert "Traceback" not in run.shown
     last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))
@@ -187,7 +210,9 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
 """
 
 
-def test_ctrl_c_between_the_control_messages_of_two_workers_does_not_use_up_the_grace_period(sandbox: Sandbox) -> None:
+def test_ctrl_c_between_the_control_messages_of_two_workers_does_not_use_up_the_grace_period(
+    sandbox: Sandbox,
+) -> None:
     run = start(sandbox, SLOW_LAST_WORKER, 2, "--no-shared-memory", "--grace", "86400")
     run.until("] blocked", TIMEOUT)
     run.signal(signal.SIGINT)
@@ -257,7 +282,8 @@ def test_repeated_error_is_printed_once_and_does_not_quarantine_the_node(sandbox
     assert run.wait(TIMEOUT) == 1, run.shown
     assert [event["step"] for event in events(sandbox, "t", "worker.failed")] == [5] * 4
     assert "failed: t (5 steps of 18" in run.shown
-    assert run.shown.count("Traceback (most recent call last):") == 2  # When it first occurs, and in the summary.
+    # When it first occurs, and in the summary.
+    assert run.shown.count("Traceback (most recent call last):") == 2
     assert not events(sandbox, "t", "node.quarantined")
 
 
@@ -281,4 +307,7 @@ def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
     assert "after the loop" in run.shown
     assert re.search(r"failed: t .*the final weights contain NaN, first in \S*2.bias", run.shown)
     assert "checkpoints export" not in run.shown
-    assert sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"] == "the weights contain NaN or Inf"
+    assert (
+        sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"]
+        == "the weights contain NaN or Inf"
+    )

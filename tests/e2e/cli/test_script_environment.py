@@ -21,7 +21,9 @@ log_level = "warning"
 def test_script_inherits_no_secret_settings(sandbox: Sandbox) -> None:
     sandbox.script("reknit.toml", SETTINGS)
     sandbox.script("dump.py", SCRIPT)
-    sandbox.call("run", "dump.py", env=sandbox.env | WITHOUT_TORCH | {"REKNIT_ALERT_COMMAND": "true hunter2"})
+    sandbox.call(
+        "run", "dump.py", env=sandbox.env | WITHOUT_TORCH | {"REKNIT_ALERT_COMMAND": "true hunter2"}
+    )
     environment = json.loads((sandbox.directory / "environment.json").read_text())
     assert [name for name, value in environment.items() if "hunter2" in value] == []
     assert environment["REKNIT_LOG_LEVEL"] == "warning"

@@ -1,4 +1,7 @@
-"""``reknit status`` and ``--discover`` on a two-node job. The tests share the job, and the last one finishes it."""
+"""``reknit status`` and ``--discover`` on a two-node job.
+
+The tests share the job, and the last one finishes it.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,10 @@ def test_status_shows_listed_hosts_and_node_labels(sandbox: Sandbox) -> None:
     hosts = {row["host"]: row for row in sandbox.json("status", "--job", "j")["hosts"]}
     assert {name: row["nodes"] for name, row in hosts.items()} == {"a": ["a"], "b": ["b"], "c": []}
     assert hosts["c"]["slots"] == 4
-    assert {name: row["labels"]["rack"] for name, row in nodes(sandbox).items()} == {"a": "r1", "b": "r1"}
+    assert {name: row["labels"]["rack"] for name, row in nodes(sandbox).items()} == {
+        "a": "r1",
+        "b": "r1",
+    }
 
 
 def test_status_lists_services_and_follows_a_restart(sandbox: Sandbox) -> None:
@@ -67,17 +73,25 @@ def test_status_lists_services_and_follows_a_restart(sandbox: Sandbox) -> None:
 
     def pids(change: str) -> set[int]:
         rows = map(json.loads, list(follow.out))
-        return {int(row["pid"]) for row in rows if (row["name"], row["what"]) == ("reknit-shards", change)}
+        return {
+            int(row["pid"])
+            for row in rows
+            if (row["name"], row["what"]) == ("reknit-shards", change)
+        }
 
     poll(lambda: killed in pids("joined"), "the initial listing")
     os.kill(killed, signal.SIGKILL)
-    poll(lambda: killed in pids("left") and pids("joined") - {killed}, "the replacement to be listed")
+    poll(
+        lambda: killed in pids("left") and pids("joined") - {killed}, "the replacement to be listed"
+    )
     follow.signal(signal.SIGINT)
     assert follow.wait() == 130
 
 
 def test_node_is_not_shown_as_up_while_its_agent_is_frozen(sandbox: Sandbox) -> None:
-    agent = [event["pid"] for event in events(sandbox, "j", "node.joined") if event["node"] == "b"][-1]
+    agent = [event["pid"] for event in events(sandbox, "j", "node.joined") if event["node"] == "b"][
+        -1
+    ]
     os.kill(agent, signal.SIGSTOP)
     try:
         assert nodes(sandbox)["b"]["state"] in {"unresponsive", "gone"}
@@ -86,7 +100,9 @@ def test_node_is_not_shown_as_up_while_its_agent_is_frozen(sandbox: Sandbox) -> 
     poll(lambda: nodes(sandbox)["b"]["state"] == "up", "node b to be up again")
 
 
-def test_node_drains_when_it_is_removed_from_the_host_list(sandbox: Sandbox, launchers: dict[str, Command]) -> None:
+def test_node_drains_when_it_is_removed_from_the_host_list(
+    sandbox: Sandbox, launchers: dict[str, Command]
+) -> None:
     write_hosts(sandbox, "a:many\n")  # An invalid list is reported and ignored.
     launchers["a"].until("'many'")
     write_hosts(sandbox, "a\nc:4\n")
@@ -98,6 +114,8 @@ def test_node_drains_when_it_is_removed_from_the_host_list(sandbox: Sandbox, lau
     sandbox.open("gate")
     assert launchers["a"].wait(TIMEOUT) == 0, launchers["a"].shown
     assert follow.wait() == 0, "--follow exits when the job has finished"
-    assert {(row["state"], row["gone_at"] > 0) for row in nodes(sandbox).values()} == {("gone", True)}
+    assert {(row["state"], row["gone_at"] > 0) for row in nodes(sandbox).values()} == {
+        ("gone", True)
+    }
     assert len(sandbox.call("status", "--nodes", "--job", "j").out) >= 3  # A header and two nodes.
     sandbox.assert_no_processes()

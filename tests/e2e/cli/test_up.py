@@ -1,4 +1,7 @@
-"""Jobs on the control plane of ``reknit up``. The tests share it, and the last one shuts it down."""
+"""Jobs on the control plane of ``reknit up``.
+
+The tests share it, and the last one shuts it down.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ def up(module_sandbox: Sandbox) -> Sandbox:
 def credentials(sandbox: Sandbox) -> tuple[str, str]:
     """Return the broker's URL with its credentials, and the password."""
     endpoint = json.loads((sandbox.home / "up/endpoint.json").read_text())
-    return endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@"), endpoint["password"]
+    return endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@"), endpoint[
+        "password"
+    ]
 
 
 def test_runs_and_a_second_up_use_the_running_control_plane(up: Sandbox) -> None:
@@ -42,16 +47,24 @@ def test_runs_and_a_second_up_use_the_running_control_plane(up: Sandbox) -> None
 
 
 def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
-    runs = [up.start("run", "--node", node, "--nnodes", "1:2", "--last-call", "1", "empty.py") for node in "ab"]
+    runs = [
+        up.start("run", "--node", node, "--nnodes", "1:2", "--last-call", "1", "empty.py")
+        for node in "ab"
+    ]
     assert [run.wait(TIMEOUT) for run in runs] == [0, 0], "\n\n".join(run.shown for run in runs)
     jobs = [directory.name for directory in (up.home / "jobs").glob("empty-*")]
-    assert sorted([event["node"] for event in events(up, job, "node.joined")] for job in jobs) == [["a"], ["b"]]
+    assert sorted([event["node"] for event in events(up, job, "node.joined")] for job in jobs) == [
+        ["a"],
+        ["b"],
+    ]
 
 
 def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Sandbox) -> None:
     index = StoredFile(number=-1, bytes=0, hash="", worker="w")
     chunk = StoredFile(number=0, bytes=0, hash="", worker="w")
-    manifest = Manifest(checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,))
+    manifest = Manifest(
+        checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,)
+    )
     directory = up.home / "jobs/one/checkpoints/one" / manifest.directory
     directory.mkdir(parents=True)
     write_manifest(directory, manifest)
@@ -68,31 +81,58 @@ def test_wrong_password_is_rejected_and_not_printed(up: Sandbox) -> None:
     assert "hunter2" not in run.shown
 
 
-def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(up: Sandbox, tmp_path: Path) -> None:
+def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(
+    up: Sandbox, tmp_path: Path
+) -> None:
     url, password = credentials(up)
     (tmp_path / "sitecustomize.py").write_text(
-        "import os\nif 'REKNIT_AGENT' in os.environ:\n"
-        f"    os.environ['REKNIT_AGENT'] = os.environ['REKNIT_AGENT'].replace({password!r}, 'wrong')\n"
-        f"    print(os.getppid(), file=open({str(tmp_path / 'parents')!r}, 'a'), flush=True)\n"
+        "import os\nif 'REKNIT_AGENT' in os.environ:\n    os.environ['REKNIT_AGENT'] = "
+        f"os.environ['REKNIT_AGENT'].replace({password!r}, 'wrong')\n    print(os.getppid(), "
+        f"file=open({str(tmp_path / 'parents')!r}, 'a'), flush=True)\n"
     )
     path = os.pathsep.join(filter(None, [str(tmp_path), up.env.get("PYTHONPATH")]))
-    run = up.call("run", "--nats", url, "--job", "rejected", "empty.py", code=77, env=up.env | {"PYTHONPATH": path})
+    run = up.call(
+        "run",
+        "--nats",
+        url,
+        "--job",
+        "rejected",
+        "empty.py",
+        code=77,
+        env=up.env | {"PYTHONPATH": path},
+    )
     assert (tmp_path / "parents").read_text().split().count(str(run.pid)) == 1
     assert "--nats" in run.shown
 
 
 def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Sandbox) -> None:
-    command = ("run", "--nats", credentials(up)[0], "--job", "j", "--nnodes", "1:2", "--last-call", "1")
+    command = (
+        "run",
+        "--nats",
+        credentials(up)[0],
+        "--job",
+        "j",
+        "--nnodes",
+        "1:2",
+        "--last-call",
+        "1",
+    )
     run = up.start(*command, "--secret-file", str(up.script("right", "one secret\n")), "gated.py")
     wait_for_scripts(run)
     wrong = str(up.script("wrong", "another secret\n"))
-    assert "--secret-file" in up.call(*command, "--node", "b", "--secret-file", wrong, "gated.py", code=77).shown
+    assert (
+        "--secret-file"
+        in up.call(*command, "--node", "b", "--secret-file", wrong, "gated.py", code=77).shown
+    )
 
     # The job's directory is hidden, as if its nodes ran on other machines.
     elsewhere = up.directory / "control-plane-only"
     elsewhere.mkdir()
     (elsewhere / "up").symlink_to(up.home / "up")
-    assert "still used by j" in up.call("down", code=2, env=up.env | {"REKNIT_HOME": str(elsewhere)}).shown
+    assert (
+        "still used by j"
+        in up.call("down", code=2, env=up.env | {"REKNIT_HOME": str(elsewhere)}).shown
+    )
 
     frozen = up.pids("reknit.services.shards")
     for pid in frozen:
@@ -106,9 +146,8 @@ def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sand
     # The agent must not connect before the broker is dead, so it waits for the gate when it starts.
     sandbox.script(
         "sitecustomize.py",
-        "import os, time\n"
-        f"while 'REKNIT_AGENT' in os.environ and not os.path.exists({str(sandbox.directory / 'gate')!r}):\n"
-        "    time.sleep(0.05)\n",
+        "import os, time\nwhile 'REKNIT_AGENT' in os.environ and not "
+        f"os.path.exists({str(sandbox.directory / 'gate')!r}):\n    time.sleep(0.05)\n",
     )
     path = os.pathsep.join(filter(None, [str(sandbox.directory), sandbox.env.get("PYTHONPATH")]))
     sandbox.env |= WITHOUT_TORCH | {"PYTHONPATH": path}
@@ -128,14 +167,20 @@ def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sand
     sandbox.assert_no_processes()
 
 
-def test_node_waits_for_the_services_of_an_external_broker_and_starts_none(sandbox: Sandbox) -> None:
+def test_node_waits_for_the_services_of_an_external_broker_and_starts_none(
+    sandbox: Sandbox,
+) -> None:
     sandbox.env |= WITHOUT_TORCH
     broker = Broker(sandbox.directory / "store")
     endpoint = broker.start()
     try:
-        sandbox.env["REKNIT_NATS"] = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+        sandbox.env["REKNIT_NATS"] = endpoint.url.replace(
+            "//", f"//{endpoint.user}:{endpoint.password}@"
+        )
         run = sandbox.start("run", "--no-python", "true")
-        impatient = sandbox.call("run", "--rdzv-conf=join_timeout=0.1", "--no-python", "true", code=75)
+        impatient = sandbox.call(
+            "run", "--rdzv-conf=join_timeout=0.1", "--no-python", "true", code=75
+        )
         assert "reknit service" in impatient.shown
         run.until("no membership service")
         sandbox.start("service", "membership")

@@ -1,4 +1,6 @@
-"""Runs the complete programs in README.md and docs/, which are the Python blocks that have a title."""
+"""Runs the complete programs in README.md and docs/, which are the Python blocks that have a
+title.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,12 @@ from support.timeouts import TIMEOUT
 
 QUICKSTART = program("docs/quickstart.md", "train.py")
 SUBSCRIBER = program("docs/how-to/alerts.md", "watch_alerts.py")
-# The secured job below runs the two programs above. A program that appears on several pages runs only once.
+# The secured job below runs the two programs above. A program that appears on several pages runs
+# only once.
 OTHER_PROGRAMS = {
-    block.code: block for block in code_blocks("python") if block.title and block not in (QUICKSTART, SUBSCRIBER)
+    block.code: block
+    for block in code_blocks("python")
+    if block.title and block not in (QUICKSTART, SUBSCRIBER)
 }
 
 
@@ -39,7 +44,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
 
 
 def other_machine(sandbox: Sandbox, name: str) -> dict[str, str]:
-    """Return the environment of a machine that has its own state directory, and therefore no credentials."""
+    """Return the environment of a machine that has its own state directory, and therefore no
+    credentials.
+    """
     return sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-{name}"}
 
 
@@ -59,20 +66,35 @@ def test_program_completes(cluster: Sandbox, block: CodeBlock, tmp_path: Path) -
 
 
 def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sandbox) -> None:
-    """The first run fails and raises an alert. The second run of the job completes, and raises no alert."""
+    """The first run fails and raises an alert.
+
+    The second run of the job completes, and raises no alert.
+    """
     for exit_code in (1, 0):
         script = cluster.script("exit.py", f"import sys; sys.exit({exit_code})")
         cluster.call("run", "--job", "twice", "--max-restarts", "0", str(script), code=exit_code)
         if exit_code:
-            until(lambda: "job-failed" in cluster.call("alerts", "--job", "twice").shown, "the alert", TIMEOUT)
+            until(
+                lambda: "job-failed" in cluster.call("alerts", "--job", "twice").shown,
+                "the alert",
+                TIMEOUT,
+            )
         endpoint = str(cluster.home / "up" / "endpoint.json")
-        subscriber = start_subscriber(cluster, other_machine(cluster, "laptop"), "--job", "twice", "--nats", endpoint)
+        subscriber = start_subscriber(
+            cluster, other_machine(cluster, "laptop"), "--job", "twice", "--nats", endpoint
+        )
         assert subscriber.wait(TIMEOUT) == 0, subscriber.shown
-        assert any(line.startswith("raised critical job-failed") for line in subscriber.out) == bool(exit_code)
+        assert any(
+            line.startswith("raised critical job-failed") for line in subscriber.out
+        ) == bool(exit_code)
 
 
-def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster(sandbox: Sandbox) -> None:
-    """Follow the quickstart and the guides to secured clusters and alerts, with two nodes on one host."""
+def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster(
+    sandbox: Sandbox,
+) -> None:
+    """Follow the quickstart and the guides to secured clusters and alerts, with two nodes on one
+    host.
+    """
     sandbox.script(QUICKSTART.title, QUICKSTART.code)
     sandbox.call("secure", "init")
     sandbox.call("up")
@@ -82,20 +104,40 @@ def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster
 
     flags = ("--nats", "lab.json", "--job", "demo", "--nnodes", "2", "--trust-network")
     script = ("--checkpoint-dir", "checkpoints", "train.py", "--epochs", "12")
-    nodes = [sandbox.start("run", "--node", name, *flags, *script, env=other_machine(sandbox, name)) for name in "ab"]
-    until(lambda: any("epoch 0:" in node.shown or node.process.poll() for node in nodes), "the first epoch", TIMEOUT)
-    subscriber = start_subscriber(sandbox, other_machine(sandbox, "laptop"), "--job", "demo", "--nats", "viewer.json")
+    nodes = [
+        sandbox.start("run", "--node", name, *flags, *script, env=other_machine(sandbox, name))
+        for name in "ab"
+    ]
+    until(
+        lambda: any("epoch 0:" in node.shown or node.process.poll() for node in nodes),
+        "the first epoch",
+        TIMEOUT,
+    )
+    subscriber = start_subscriber(
+        sandbox, other_machine(sandbox, "laptop"), "--job", "demo", "--nats", "viewer.json"
+    )
 
     victim = sandbox.json("status", "--job", "demo")["workers"][-1]
     os.kill(victim["pid"], signal.SIGKILL)
     subscriber.until("SIGKILL", TIMEOUT)
-    assert any(line.startswith("raised ") and victim["worker"] in line for line in subscriber.out), subscriber.shown
+    assert any(
+        line.startswith("raised ") and victim["worker"] in line for line in subscriber.out
+    ), subscriber.shown
     for command in (*nodes, subscriber):
         assert command.wait(TIMEOUT) == 0, command.shown
 
     for command_line in (["status"], ["alerts", "--all"], ["events", "--area", "worker"]):
         assert "SIGKILL" in sandbox.call(*command_line, "--job", "demo").shown
 
-    export = ("checkpoints", "export", "--nats", "lab.json", "--job", "demo", "--to", "model.safetensors")
+    export = (
+        "checkpoints",
+        "export",
+        "--nats",
+        "lab.json",
+        "--job",
+        "demo",
+        "--to",
+        "model.safetensors",
+    )
     sandbox.call(*export, env=other_machine(sandbox, "a"))
     torch.nn.Linear(16, 1).load_state_dict(load_file(sandbox.directory / "model.safetensors"))

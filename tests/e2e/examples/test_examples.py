@@ -1,4 +1,6 @@
-"""The examples run unchanged under the launcher, and both parts of ``make demo`` pass their own checks."""
+"""The examples run unchanged under the launcher, and both parts of ``make demo`` pass their own
+checks.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +22,27 @@ def run_python(sandbox: Sandbox, script: str, *args: str) -> str:
     """Run an example without a launcher, and return its standard output."""
     command = [sys.executable, str(EXAMPLES / script), *args]
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
-    result = subprocess.run(command, env=env, cwd=sandbox.directory, capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        command, env=env, cwd=sandbox.directory, capture_output=True, text=True, check=False
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
-def test_ring_demo_passes_its_checks_and_cleans_up(sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The checks include the accuracy of digits.py, and that its weights equal those of a run with one worker."""
+def test_ring_demo_passes_its_checks_and_cleans_up(
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """The checks include the accuracy of digits.py, and that its weights equal those of a run with
+    one worker.
+    """
     tmpdir = tmp_path_factory.mktemp("tmp")
     sandbox.env["TMPDIR"] = str(tmpdir)
     report = json.loads(run_python(sandbox, "demo.py", "--json", "--kill", "0"))
     assert report["checks"]
     assert all(report["checks"].values())
     assert report["committed"]["after"] < report["replacement"]["active_after"]
-    for shared in tmpdir.glob("reknit-members-*"):  # All jobs of a user share this directory. It must be empty.
+    # All jobs of a user share this directory. It must be empty.
+    for shared in tmpdir.glob("reknit-members-*"):
         shared.rmdir()
     assert [path for path in tmpdir.iterdir() if not path.name.startswith("torchinductor_")] == []
 
@@ -43,7 +52,9 @@ def test_restart_demo_matches_torchrun(sandbox: Sandbox) -> None:
     assert "SIGKILL" in run_python(sandbox, "demo_restart.py")
 
 
-@pytest.mark.parametrize(("script", "flags"), [("level1_unchanged.py", ()), ("level3_ring.py", ("--ring",))])
+@pytest.mark.parametrize(
+    ("script", "flags"), [("level1_unchanged.py", ()), ("level3_ring.py", ("--ring",))]
+)
 def test_example_reduces_its_loss(sandbox: Sandbox, script: str, flags: tuple[str, ...]) -> None:
     run = sandbox.call("run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script))
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0

@@ -1,4 +1,7 @@
-"""Outages of the broker in a job on four hosts. All tests share the job, and the last one verifies its steps."""
+"""Outages of the broker in a job on four hosts.
+
+All tests share the job, and the last one verifies its steps.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,17 @@ from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_
 LONG_OUTAGE_STEPS = 40
 """These steps take at least 8 s, which exceeds the timeouts of the failure detector."""
 SHORT_OUTAGE_SECONDS = 3.0
-"""The duration of an outage during which the ring cannot make progress. The outcome must not depend on it."""
+"""The duration of an outage during which the ring cannot make progress.
+
+The outcome must not depend on it.
+"""
 
 
 @pytest.fixture(scope="module")
 def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
     with multi_host_job(tmp_path_factory.mktemp("job"), "abcd", "--last-call=120") as job:
-        # The path between a and b has little bandwidth until training starts. Only TCP is limited, so that the round
-        # trips of gossip do not reveal it.
+        # The path between a and b has little bandwidth until training starts. Only TCP is limited,
+        # so that the round trips of gossip do not reveal it.
         for sender, receiver in ("ab", "ba"):
             match = f"match ip dst {job.host(receiver).address} match ip protocol 6 0xff"
             for arguments in (
@@ -91,24 +97,31 @@ def delete_event_log(job: MultiHostJob) -> None:
 
 
 def test_first_ring_order_avoids_a_path_with_low_bandwidth(job: MultiHostJob) -> None:
-    ring = [member["worker"] for member in job.wait_for_event("world.changed", status="running")["members"]]
+    ring = [
+        member["worker"]
+        for member in job.wait_for_event("world.changed", status="running")["members"]
+    ]
     assert abs(ring.index("a-0") - ring.index("b-0")) == 2, ring
 
 
-def test_training_continues_without_evictions_when_the_control_plane_is_unreachable(job: MultiHostJob) -> None:
+def test_training_continues_without_evictions_when_the_control_plane_is_unreachable(
+    job: MultiHostJob,
+) -> None:
     with job.recovers():
         with control_plane_unplugged(job):
             job.wait_for_steps(job.workers, LONG_OUTAGE_STEPS)
         latest = max(step.step for step in job.steps())
         job.wait_for(
-            lambda: any(event["last"] > latest for event in job.events("shards.committed")), "new steps in the ledger"
+            lambda: any(event["last"] > latest for event in job.events("shards.committed")),
+            "new steps in the ledger",
         )
         job.wait_for_steps(job.workers, 15)  # Leaves the failure detector time to misbehave.
 
 
 def test_ring_bypasses_workers_that_die_while_the_broker_is_down(job: MultiHostJob) -> None:
     pids, ring, generation = job.worker_pids(), job.ring(), job.world()["generation"]
-    victims = [ring[0], ring[2]]  # The first worker holds the ledger records that have not been published.
+    # The first worker holds the ledger records that have not been published.
+    victims = [ring[0], ring[2]]
     with job.recovers(restarted=victims) as since, broker_killed(job):
         survivors = set(ring)
         for victim in victims:
@@ -116,14 +129,18 @@ def test_ring_bypasses_workers_that_die_while_the_broker_is_down(job: MultiHostJ
             survivors.remove(victim)
             job.wait_for_steps(survivors, 5)
         assert job.generation(time.time()) == generation
-    job.wait_for(lambda: len(job.events("ring.repaired", since, generation=generation)) >= 2, "two repairs")
+    job.wait_for(
+        lambda: len(job.events("ring.repaired", since, generation=generation)) >= 2, "two repairs"
+    )
     assert {frozenset(event["without"]) for event in job.events("ring.repaired", since)} == {
         frozenset(victims[:1]),
         frozenset(victims),
     }
 
 
-def test_connection_that_is_reset_during_an_outage_is_restored_afterwards(job: MultiHostJob) -> None:
+def test_connection_that_is_reset_during_an_outage_is_restored_afterwards(
+    job: MultiHostJob,
+) -> None:
     neighbors = [job.host(worker) for worker in job.ring()[1:3]]
     with job.recovers() as since:
         with broker_frozen(job):
@@ -141,7 +158,8 @@ def test_worker_that_freezes_during_an_outage_is_evicted_afterwards(job: MultiHo
                 send_signal(signal.SIGSTOP, pid)
             job.wait_for_recovery(since, job.workers - {victim})
         finally:
-            send_signal(signal.SIGKILL, pid)  # On a busy machine, the agent may already have replaced the worker.
+            # On a busy machine, the agent may already have replaced the worker.
+            send_signal(signal.SIGKILL, pid)
 
 
 def test_ledger_is_complete_after_the_outages(job: MultiHostJob) -> None:
@@ -153,16 +171,23 @@ def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: Mul
     with control_plane_killed(job):
         delete_event_log(job)
         job.wait_for_steps(job.workers, 3)
-    assert job.wait_for_event("world.changed", generation=world["generation"])["members"] == world["members"]
+    assert (
+        job.wait_for_event("world.changed", generation=world["generation"])["members"]
+        == world["members"]
+    )
     with job.recovers(restarted={"d-0"}):
         job.wait_for_recovery(send_signal(signal.SIGKILL, pids["d-0"]), job.workers - {"d-0"})
     status = job.query("status")
     assert status["state"] == "running"
     assert status["progress"]["committed"] > 0
-    assert not job.query("ledger", "verify", code=1)["ok"], "the ledger must report the lost records"
+    assert not job.query("ledger", "verify", code=1)["ok"], (
+        "the ledger must report the lost records"
+    )
 
 
-def test_worker_that_waits_for_admission_joins_after_the_event_log_is_lost(job: MultiHostJob) -> None:
+def test_worker_that_waits_for_admission_joins_after_the_event_log_is_lost(
+    job: MultiHostJob,
+) -> None:
     pid = job.worker_pids()["c-0"]
     since = send_signal(signal.SIGSTOP, pid)
     job.wait_until_training(job.workers - {"c-0"})

@@ -29,7 +29,10 @@ if late_after_loop:
 def test_run_completes_without_failures_when_workers_finish_late(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SCRIPT)
     sandbox.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py")
-    assert not {row["event"]["kind"] for row in sandbox.json("events")} & {"ring.broken", "worker.failed"}
+    assert not {row["event"]["kind"] for row in sandbox.json("events")} & {
+        "ring.broken",
+        "worker.failed",
+    }
     ledger = sandbox.json("ledger", "verify")
     assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)
     sandbox.assert_no_processes()

@@ -14,7 +14,12 @@ from reknit.config.home import Home
 from support.agents import until
 from support.launchers import Sandbox
 from support.runs.multi_host_job import send_signal
-from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
+from support.runs.step_notes import (
+    SCRIPT,
+    StepLog,
+    assert_matches_baseline,
+    wait_until_training_together,
+)
 from support.timeouts import TIMEOUT
 
 SUBJECTS = ("reknit.t.heartbeat.n-0", "live.reknit.t.world.changed")
@@ -47,16 +52,27 @@ def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
     with ThreadPoolExecutor() as executor:
         flooding = executor.submit(asyncio.run, flood(Home(sandbox.home).job("t").endpoint()))
         send_signal(signal.SIGKILL, pids["n-1"])
-        until(lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()), "a replacement", TIMEOUT, 0.1)
+        until(
+            lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()),
+            "a replacement",
+            TIMEOUT,
+            0.1,
+        )
         flooding.result()
     send_signal(signal.SIGCONT, *monitor)
     assert [world["removed"] for world in events("world.changed") if world["removed"]] == [["n-1"]]
 
-    # A monitor that is still catching up raises no alert for a failure that is over, so the test repeats the failure.
+    # A monitor that is still catching up raises no alert for a failure that is over, so the test
+    # repeats the failure.
     def monitor_reports_a_failure() -> bool:
-        send_signal(signal.SIGKILL, max((s.time, s.pid) for s in notes.read() if s.worker == "n-0")[1])
+        send_signal(
+            signal.SIGKILL, max((s.time, s.pid) for s in notes.read() if s.worker == "n-0")[1]
+        )
         wait_until_training_together(notes, 3)
-        return any((alert["alert"], alert["subject"]) == ("worker-lost", "n-0") for alert in events("monitor.alert"))
+        return any(
+            (alert["alert"], alert["subject"]) == ("worker-lost", "n-0")
+            for alert in events("monitor.alert")
+        )
 
     assert any(monitor_reports_a_failure() for _ in range(3))
     sandbox.call("stop", "--job=t")

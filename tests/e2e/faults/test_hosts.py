@@ -1,4 +1,7 @@
-"""Network and process faults in a job on four hosts. All tests share the job, and the last one verifies its steps."""
+"""Network and process faults in a job on four hosts.
+
+All tests share the job, and the last one verifies its steps.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +90,10 @@ def test_frozen_node_is_evicted_and_rejoins(job: MultiHostJob) -> None:
 def test_worker_is_killed_during_recovery_from_a_lost_host(job: MultiHostJob) -> None:
     pid = job.worker_pids()["c-0"]
     with job.recovers(evicted={"b-0"}, restarted={"c-0"}) as since, unplugged(job, "b-0"):
-        record("host lost, until the eviction", job.wait_for_event("world.changed", since)["at"] - since)
+        record(
+            "host lost, until the eviction",
+            job.wait_for_event("world.changed", since)["at"] - since,
+        )
         job.wait_for_recovery(send_signal(signal.SIGKILL, pid), {"a-0", "d-0"})
 
 
@@ -99,12 +105,16 @@ def test_sole_survivor_continues_while_garbage_arrives_at_all_ports(job: MultiHo
         try:
             with job.recovers(restarted=victims):
                 job.wait_for_steps(job.workers, 5)
-                killed_at = send_signal(signal.SIGKILL, *(job.worker_pids()[victim] for victim in victims))
+                killed_at = send_signal(
+                    signal.SIGKILL, *(job.worker_pids()[victim] for victim in victims)
+                )
                 record("three of four workers killed", job.wait_for_recovery(killed_at, [survivor]))
             assert sender.poll() is None
         finally:
             sender.kill()
-    assert job.wait_for_event("ring.recovered", killed_at)["computed_again"] < 8, "the survivor repeated its own slots"
+    assert job.wait_for_event("ring.recovered", killed_at)["computed_again"] < 8, (
+        "the survivor repeated its own slots"
+    )
 
 
 def test_partition_stops_the_half_without_the_broker(job: MultiHostJob) -> None:
@@ -124,7 +134,9 @@ def test_partition_stops_the_half_without_the_broker(job: MultiHostJob) -> None:
 
 
 def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) -> None:
-    """No ring order avoids this partition, so the membership service evicts one half after several attempts."""
+    """No ring order avoids this partition, so the membership service evicts one half after several
+    attempts.
+    """
     halves = [{"a-0", "b-0"}, {"c-0", "d-0"}]
     paths = [(job.host(one), job.host(other)) for one, other in itertools.product(*halves)]
     pids, since = job.worker_pids(), time.time()
@@ -138,17 +150,26 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
         assert set(world["partitioned"]) == evicted
         for worker in evicted:
             job.wait_for_event(
-                "monitor.alert", since, alert="worker-lost", severity="warning", subject=worker, state="raised"
+                "monitor.alert",
+                since,
+                alert="worker-lost",
+                severity="warning",
+                subject=worker,
+                state="raised",
             )
         job.wait_for_steps(job.workers - evicted, 10)
-        assert not [s for s in job.steps() if s.worker in evicted and s.generation >= world["generation"]]
+        assert not [
+            s for s in job.steps() if s.worker in evicted and s.generation >= world["generation"]
+        ]
     finally:
         for path in paths:
             job.hosts.heal(*path)
     job.wait_until_training()
     assert job.worker_pids() == pids
     for worker in evicted:
-        job.wait_for_event("monitor.alert", since, alert="worker-lost", subject=worker, state="cleared")
+        job.wait_for_event(
+            "monitor.alert", since, alert="worker-lost", subject=worker, state="cleared"
+        )
 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:

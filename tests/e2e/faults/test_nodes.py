@@ -32,14 +32,18 @@ def test_job_starts_when_a_worker_freezes_after_it_registers(job: MultiHostJob) 
 
 
 def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
-    """On a busy machine other evidence can arrive first, so the test repeats the fault until gossip takes part."""
+    """On a busy machine other evidence can arrive first, so the test repeats the fault until gossip
+    takes part.
+    """
     assert job.wait_for_event("job.submitted")["gossip"] == "train"
     for node in itertools.islice(itertools.cycle(job.nodes), 9):
         worker = f"{node}-0"
         with job.recovers(evicted={worker}) as since:
             job.hosts.unplug(job.host(node))
             try:
-                record("host lost with gossip", job.wait_for_recovery(since, job.workers - {worker}))
+                record(
+                    "host lost with gossip", job.wait_for_recovery(since, job.workers - {worker})
+                )
             finally:
                 job.hosts.plug(job.host(node))
         evidence = job.wait_for_event("world.changed", since, removed=[worker])["evidence"]
@@ -50,7 +54,9 @@ def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
 
 def test_launcher_restarts_an_agent_that_is_killed_with_its_worker(job: MultiHostJob) -> None:
     with job.recovers(restarted={"b-0"}):
-        killed_at = send_signal(signal.SIGKILL, *job.pids("b", "reknit.worker.agent"), job.worker_pids()["b-0"])
+        killed_at = send_signal(
+            signal.SIGKILL, *job.pids("b", "reknit.worker.agent"), job.worker_pids()["b-0"]
+        )
         record("agent and worker killed", job.wait_for_recovery(killed_at, job.workers - {"b-0"}))
 
 
@@ -59,7 +65,9 @@ def test_nodes_leave_gracefully_and_return_under_their_names(job: MultiHostJob) 
     with job.recovers(restarted={"a-0", "c-0"}) as since:
         for node in "ca":
             job.launchers[node].signal(signal.SIGTERM)
-            assert job.launchers[node].wait(TIMEOUT) == 128 + signal.SIGTERM, job.launchers[node].shown
+            assert job.launchers[node].wait(TIMEOUT) == 128 + signal.SIGTERM, job.launchers[
+                node
+            ].shown
             job.wait_for_event("node.left", since, node=node)
             remaining.remove(f"{node}-0")
             job.wait_until_training(remaining)
@@ -89,8 +97,12 @@ def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHos
     assert job.query("ledger", "verify")["ok"]
 
 
-def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(tmp_path: Path) -> None:
-    """The broker stores the events of the departing nodes late, and the job briefly has no members."""
+def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(
+    tmp_path: Path,
+) -> None:
+    """The broker stores the events of the departing nodes late, and the job briefly has no
+    members.
+    """
     checkpoints = (f"--checkpoint-dir={tmp_path / 'shared'}", "--checkpoint-every-steps=5")
     with multi_host_job(tmp_path, "ab", "--last-call=120", *checkpoints) as job:
         job.start()
@@ -102,7 +114,9 @@ def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(tmp
 
         def signal_launchers() -> bool:
             """A launcher that receives a second signal does not wait for the broker."""
-            running = [launcher for launcher in job.launchers.values() if launcher.process.poll() is None]
+            running = [
+                launcher for launcher in job.launchers.values() if launcher.process.poll() is None
+            ]
             for launcher in running:
                 launcher.signal(signal.SIGTERM)
             return not running

@@ -1,4 +1,6 @@
-"""Jobs whose reduction servers are added, frozen, killed and drained while a worker is killed too."""
+"""Jobs whose reduction servers are added, frozen, killed and drained while a worker is killed
+too.
+"""
 
 from __future__ import annotations
 
@@ -82,11 +84,18 @@ class Job:
 
     def _wait_at_gate(self) -> None:
         reached = self._sandbox.directory / f"reached-{self._step}"
-        until(lambda: reached.exists() or self._node.process.poll() is not None, f"step {self._step}", TIMEOUT)
+        until(
+            lambda: reached.exists() or self._node.process.poll() is not None,
+            f"step {self._step}",
+            TIMEOUT,
+        )
         assert self._node.process.poll() is None, self._node.shown
 
     def train_until(self, condition: Callable[[], object]) -> None:
-        """Train at least one step. The pauses grow, so that a slow machine does not run out of steps."""
+        """Train at least one step.
+
+        The pauses grow, so that a slow machine does not run out of steps.
+        """
         for count in range(STEPS - 1 - self._step):
             self._step += 1
             open_gate(self._sandbox, self._step)
@@ -115,7 +124,11 @@ class Job:
         added = self._sandbox.start("service", "reduction", "--job", JOB, "--name", "added")
         self.events.wait_for("reduction.joined", server="added")
         self.train_with("n-rs0", "n-rs1", "added")
-        self.train_until(lambda: sum(server["chunks"] > 0 for server in self.status()["reduction"]["servers"]) == 3)
+        self.train_until(
+            lambda: (
+                sum(server["chunks"] > 0 for server in self.status()["reduction"]["servers"]) == 3
+            )
+        )
 
         self.signal("n-rs0", signal.SIGSTOP)
         self.train_with("n-rs1", "added")
@@ -157,12 +170,22 @@ def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) 
 
 
 @pytest.mark.parametrize(("dtype", "torch_dtype"), [("fp32", "float32"), ("bf16", "bfloat16")])
-def test_state_matches_a_plain_sum_in_every_step(sandbox: Sandbox, dtype: str, torch_dtype: str) -> None:
+def test_state_matches_a_plain_sum_in_every_step(
+    sandbox: Sandbox, dtype: str, torch_dtype: str
+) -> None:
     sandbox.script("train.py", STATE_SCRIPT)
     if dtype == "bf16":
         sandbox.call("secure", "init")
     open_gate(sandbox, 0)
-    flags = ("--job", JOB, "--node=n", "--nproc-per-node=3", "--max-restarts=1", f"--gradient-dtype={dtype}", *FLAGS)
+    flags = (
+        "--job",
+        JOB,
+        "--node=n",
+        "--nproc-per-node=3",
+        "--max-restarts=1",
+        f"--gradient-dtype={dtype}",
+        *FLAGS,
+    )
     node = sandbox.start("run", *flags, "train.py", torch_dtype, env=sandbox.env | WITH_TORCH)
     Job(sandbox, node).inject_faults()
     assert finish(node) == {"passed"}

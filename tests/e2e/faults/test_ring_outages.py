@@ -1,4 +1,6 @@
-"""A ring mode job outlasts outages of its storage and data, saves before it exits, and does not wait forever."""
+"""A ring mode job outlasts outages of its storage and data, saves before it exits, and does not
+wait forever.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +34,23 @@ def storage(sandbox: Sandbox) -> Iterator[FaultyFileSystem]:
 
 
 def start_on(sandbox: Sandbox, storage: FaultyFileSystem, *flags: str, **variables: str) -> Command:
-    command = ["run", "--ring", f"--job={JOB}", "--nproc-per-node=2", f"--checkpoint-dir={storage.path}", *flags]
+    command = [
+        "run",
+        "--ring",
+        f"--job={JOB}",
+        "--nproc-per-node=2",
+        f"--checkpoint-dir={storage.path}",
+        *flags,
+    ]
     node = sandbox.start(*command, str(SCRIPT), wrap=storage.wrap, env=sandbox.env | variables)
     until(lambda: node.shown.count(GATE) == 2, "both workers to reach the gate", TIMEOUT)
     return node
 
 
 def saved_step(directory: Path) -> int:
-    return max((item.manifest.step for item in list_manifests(directory, JOB) if item.manifest), default=0)
+    return max(
+        (item.manifest.step for item in list_manifests(directory, JOB) if item.manifest), default=0
+    )
 
 
 def kill_workers(sandbox: Sandbox) -> None:
@@ -48,7 +59,9 @@ def kill_workers(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_final_checkpoint_outlasts_storage_errors(sandbox: Sandbox, storage: FaultyFileSystem, killed: bool) -> None:
+def test_final_checkpoint_outlasts_storage_errors(
+    sandbox: Sandbox, storage: FaultyFileSystem, killed: bool
+) -> None:
     node = start_on(sandbox, storage)
     storage.fail()
     sandbox.open("gate")
@@ -72,7 +85,9 @@ def test_job_waits_for_slow_final_checkpoint(sandbox: Sandbox, storage: FaultyFi
     assert time.monotonic() - opened_at >= seconds
 
 
-def test_job_fails_after_script_ends_when_disk_stays_full(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+def test_job_fails_after_script_ends_when_disk_stays_full(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
     node = start_on(sandbox, storage)
     storage.fill()
     sandbox.open("gate")
@@ -85,7 +100,9 @@ def test_job_fails_after_script_ends_when_disk_stays_full(sandbox: Sandbox, stor
 
 
 @pytest.mark.parametrize("fault", ["hang", "fail"])
-def test_workers_resume_from_memory_without_storage(sandbox: Sandbox, storage: FaultyFileSystem, fault: str) -> None:
+def test_workers_resume_from_memory_without_storage(
+    sandbox: Sandbox, storage: FaultyFileSystem, fault: str
+) -> None:
     node = start_on(sandbox, storage, "--checkpoint-every-steps=40")
     getattr(storage, fault)()
     kill_workers(sandbox)
@@ -124,10 +141,23 @@ def test_sigterm_saves_snapshot_when_workers_hang(sandbox: Sandbox) -> None:
 def test_survivor_saves_and_exits_after_join_timeout(sandbox: Sandbox, lost: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    flags = ["--nnodes=2", f"--master-port={port}", "--master-addr=127.0.0.1", "--rdzv-conf=join_timeout=12"]
+    flags = [
+        "--nnodes=2",
+        f"--master-port={port}",
+        "--master-addr=127.0.0.1",
+        "--rdzv-conf=join_timeout=12",
+    ]
     flags += ["--checkpoint-dir=saved", "--grace=15"]
     nodes = [
-        start_ring(sandbox, 1, *flags, f"--node-rank={i}", SCRIPT, node=f"n{i}", REKNIT_HOME=f"{sandbox.home}{i}")
+        start_ring(
+            sandbox,
+            1,
+            *flags,
+            f"--node-rank={i}",
+            SCRIPT,
+            node=f"n{i}",
+            REKNIT_HOME=f"{sandbox.home}{i}",
+        )
         for i in range(2)
     ]
     for node in nodes:
@@ -151,7 +181,10 @@ def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
         until(lambda: events(sandbox, JOB, "worker.leaving"), "the request to leave", TIMEOUT)
     sandbox.open("gate")
     node.until(": Input/output error")
-    os.kill(min(int(file.name.removeprefix("pid-")) for file in sandbox.directory.glob("pid-*")), signal.SIGKILL)
+    os.kill(
+        min(int(file.name.removeprefix("pid-")) for file in sandbox.directory.glob("pid-*")),
+        signal.SIGKILL,
+    )
     storage.heal()
     assert node.wait() == (143 if stopped else 0), node.shown
     assert saved_step(storage.backing) > 0

@@ -1,4 +1,6 @@
-"""A job in either mode does not depend on its state directory, and uses no files on the loops that send heartbeats."""
+"""A job in either mode does not depend on its state directory, and uses no files on the loops that
+send heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,12 @@ class Job:
     def __init__(self, sandbox: Sandbox, mode: str, wrap: tuple[str, ...] = ()) -> None:
         self._sandbox = sandbox
         script = sandbox.script("train.py", _PREAMBLE + SCRIPTS[mode])
-        flags = ["--job=j", "--nproc-per-node=2", "--checkpoint-dir=checkpoints", "--preempt-file=notice"]
+        flags = [
+            "--job=j",
+            "--nproc-per-node=2",
+            "--checkpoint-dir=checkpoints",
+            "--preempt-file=notice",
+        ]
         flags.append("--ring" if mode == "ring" else "--tee=3")
         env = sandbox.env if mode == "ring" else sandbox.env | WITH_TORCH
         self.launcher: Command = sandbox.start("run", *flags, str(script), env=env, wrap=wrap)
@@ -74,7 +81,11 @@ class Job:
     def kill_worker_and_wait_for_resume(self) -> None:
         before = self.first_steps()
         os.kill(int(re.findall(r"pid=(\d+)", self.launcher.shown)[-1]), signal.SIGKILL)
-        until_or_exit([self.launcher], lambda: self.first_steps().keys() - before.keys(), "a new worker to train")
+        until_or_exit(
+            [self.launcher],
+            lambda: self.first_steps().keys() - before.keys(),
+            "a new worker to train",
+        )
         assert all(step > 0 for pid, step in self.first_steps().items() if pid not in before)
 
     def complete(self) -> None:
@@ -115,8 +126,12 @@ def test_job_recovers_and_completes_while_the_state_directory_fails(
 
 
 @pytest.mark.parametrize("full", ["both", "temporary"])
-def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(sandbox: Sandbox, full: str) -> None:
-    """The broker uses its reserve if TMPDIR and the state directory share the disk, and otherwise leaves TMPDIR."""
+def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(
+    sandbox: Sandbox, full: str
+) -> None:
+    """The broker uses its reserve if TMPDIR and the state directory share the disk, and otherwise
+    leaves TMPDIR.
+    """
     disk = sandbox.home if full == "both" else sandbox.directory / "disk"
     disk.mkdir(exist_ok=True)
     mount = 'mount -t tmpfs -o size=270m tmpfs "$0" && TMPDIR="$0" exec "$@"'
@@ -134,8 +149,12 @@ def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(sandbox:
 
 
 @pytest.mark.parametrize("mode", SCRIPTS)
-def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(sandbox: Sandbox, mode: str) -> None:
-    """The broker's machine is lost with its TMPDIR, and the copy in the state directory lacks a whole recovery."""
+def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(
+    sandbox: Sandbox, mode: str
+) -> None:
+    """The broker's machine is lost with its TMPDIR, and the copy in the state directory lacks a
+    whole recovery.
+    """
     with mount_or_skip(sandbox.home) as home:
         sandbox.call("up", wrap=home.wrap)
         job = Job(sandbox, mode, home.wrap)
@@ -183,7 +202,10 @@ def test_trace_detects_a_write_to_a_file_that_is_already_open(tmp_path: Path) ->
         tracing([cat.pid], tmp_path / "trace"),
     ):
         cat.communicate(b"x")
-        until(lambda: any("/log>" in call for call in file_operations(tmp_path / "trace")), "the traced write")
+        until(
+            lambda: any("/log>" in call for call in file_operations(tmp_path / "trace")),
+            "the traced write",
+        )
 
 
 @needs_strace
@@ -192,7 +214,9 @@ def test_event_loops_use_no_files_during_training_and_recovery(sandbox: Sandbox,
     sandbox.call("secure", "init")  # Credentials are files, too.
     job = Job(sandbox, mode)
     job.launcher.until("dashboard")
-    [agent] = [pid for pid, command in sandbox.processes().items() if "-m reknit.worker.agent" in command]
+    [agent] = [
+        pid for pid, command in sandbox.processes().items() if "-m reknit.worker.agent" in command
+    ]
     services = sandbox.pids("reknit.services.")
     bus_threads = {int(thread) for thread in re.findall(r"threads=(\d+)", job.launcher.shown)}
     assert services

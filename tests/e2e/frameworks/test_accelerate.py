@@ -1,4 +1,6 @@
-"""A loop with Accelerate and `State` gives the results of the script without `State` under torchrun."""
+"""A loop with Accelerate and `State` gives the results of the script without `State` under
+torchrun.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +15,22 @@ SCRIPT = "accelerate_features"
 PRELOADED = {"REKNIT_PRELOAD_MODULES": f"{WITH_TORCH['REKNIT_PRELOAD_MODULES']},accelerate"}
 
 
-def with_state(sandbox: Sandbox, ranks: int, *flags: str, code: int = 0, **variables: str) -> Command:
+def with_state(
+    sandbox: Sandbox, ranks: int, *flags: str, code: int = 0, **variables: str
+) -> Command:
     launcher = reknit_run(ranks, "--job=accelerate", *flags)
     return run(sandbox, launcher, SCRIPT, "actual", code=code, STATE="1", **PRELOADED, **variables)
 
 
 def assert_identical(sandbox: Sandbox, job: Command) -> None:
     for rank in range(3):
-        actual, expected = (torch.load(sandbox.directory / out / f"state-{rank}.pt") for out in ("actual", "expected"))
-        torch.testing.assert_close([actual[0], actual[1]["state"]], [expected[0], expected[1]["state"]], rtol=0, atol=0)
+        actual, expected = (
+            torch.load(sandbox.directory / out / f"state-{rank}.pt")
+            for out in ("actual", "expected")
+        )
+        torch.testing.assert_close(
+            [actual[0], actual[1]["state"]], [expected[0], expected[1]["state"]], rtol=0, atol=0
+        )
         assert (actual[1]["param_groups"], actual[2]) == (expected[1]["param_groups"], expected[2])
     assert "reknit: warning" not in job.shown
 
@@ -42,7 +51,8 @@ def test_resume_restores_the_scaler_the_epochs_and_the_prefetched_batch(sandbox:
 def test_late_resume_with_workers_does_not_load_the_consumed_samples(sandbox: Sandbox) -> None:
     run(sandbox, torchrun(3), SCRIPT, "expected", WORKERS="2")
     assert_identical(sandbox, with_state(sandbox, 3, WORKERS="2", KILLS="12 21"))
-    # Each rank has 20 samples in the last loop. At most two steps and one round of its two workers remain.
+    # Each rank has 20 samples in the last loop. At most two steps and one round of its two workers
+    # remain.
     assert len((sandbox.directory / "actual" / "loaded-0-2").read_text().split()) <= 12
 
 

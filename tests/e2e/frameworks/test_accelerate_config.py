@@ -1,4 +1,6 @@
-"""With `--accelerate-config`, the ranks have the environment that `accelerate launch` gives them."""
+"""With `--accelerate-config`, the ranks have the environment that `accelerate launch` gives
+them.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,11 @@ CONFIGS = {
 
 def configure(sandbox: Sandbox, config: str) -> None:
     sandbox.script("train.py", SCRIPT)
-    sandbox.env |= {"HF_HOME": str(sandbox.directory), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
+    sandbox.env |= {
+        "HF_HOME": str(sandbox.directory),
+        "DS_ACCELERATOR": "cpu",
+        "OMP_NUM_THREADS": "1",
+    }
     path = default_file(sandbox.env)
     path.parent.mkdir(exist_ok=True)
     path.write_text(f"mixed_precision: bf16\n{config}\n")
@@ -42,7 +48,14 @@ def environments(sandbox: Sandbox, name: str) -> list[dict[str, str]]:
 
 
 def under_accelerate(sandbox: Sandbox) -> list[dict[str, str]]:
-    command = [sys.executable, "-m", "accelerate.commands.launch", "--main_process_port=0", "train.py", "expected"]
+    command = [
+        sys.executable,
+        "-m",
+        "accelerate.commands.launch",
+        "--main_process_port=0",
+        "train.py",
+        "expected",
+    ]
     subprocess.run(command, cwd=sandbox.directory, env=sandbox.env, check=True, timeout=TIMEOUT)
     expected = environments(sandbox, "expected")
     assert expected[0]["ACCELERATE_MIXED_PRECISION"] == "bf16"
@@ -75,12 +88,19 @@ def test_default_file_is_ignored_with_a_notice(sandbox: Sandbox) -> None:
     assert "--accelerate-config default" in sandbox.call("run", "train.py", "actual").shown
     [actual] = environments(sandbox, "actual")
     assert "ACCELERATE_MIXED_PRECISION" not in actual
-    assert "Accelerate" not in sandbox.call("run", "--accelerate-config=none", "train.py", "actual").shown
+    assert (
+        "Accelerate"
+        not in sandbox.call("run", "--accelerate-config=none", "train.py", "actual").shown
+    )
 
 
 @pytest.mark.parametrize(
     ("line", "cause"),
-    [("num_machines: 2", "--nnodes is not set"), ("", "does not set num_processes"), ("typo: 1", "unknown keys")],
+    [
+        ("num_machines: 2", "--nnodes is not set"),
+        ("", "does not set num_processes"),
+        ("typo: 1", "unknown keys"),
+    ],
 )
 def test_unusable_file_is_rejected(sandbox: Sandbox, line: str, cause: str) -> None:
     configure(sandbox, f"distributed_type: MULTI_GPU\n{line}")

@@ -1,4 +1,6 @@
-"""A resume reports a changed command, script and optimizer, and the documented recipes change the learning rate."""
+"""A resume reports a changed command, script and optimizer, and the documented recipes change the
+learning rate.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +23,22 @@ HEADINGS = {
 
 
 @pytest.mark.parametrize("framework", HEADINGS)
-def test_resume_applies_the_rate_and_warns_about_the_weight_decay(sandbox: Sandbox, framework: str) -> None:
+def test_resume_applies_the_rate_and_warns_about_the_weight_decay(
+    sandbox: Sandbox, framework: str
+) -> None:
     require(framework)
     source = (SCRIPTS / "changed_rate.py").read_text()
     code = recipe(PAGE, "Change the learning rate") + recipe(PAGE, HEADINGS[framework])
     launcher = reknit_run(1, "--job=changed", "--max-restarts=0", "--no-preload")
-    failed = run_source(sandbox, launcher, source, "train", framework, "0.1", "0.01", code=1, RECIPE=code, FAIL="1")
+    failed = run_source(
+        sandbox, launcher, source, "train", framework, "0.1", "0.01", code=1, RECIPE=code, FAIL="1"
+    )
     assert "injected failure" in failed.shown, failed.shown
 
     launcher.append("--resume=latest")
-    shown = run_source(sandbox, launcher, f"{source}# Edited.", "train", framework, "0.3", "0.02", RECIPE=code).shown
+    shown = run_source(
+        sandbox, launcher, f"{source}# Edited.", "train", framework, "0.3", "0.02", RECIPE=code
+    ).shown
     assert "that run had a different" in shown, shown
     assert "the code in train.py has changed" in shown, shown
     assert "from 0.1 to 0.3, and training continues with 0.3" in shown, shown

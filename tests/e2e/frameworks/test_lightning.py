@@ -1,7 +1,8 @@
-"""With `reknit.lightning.attach`, an interrupted job gives the result of the script without that call under torchrun.
+"""With `reknit.lightning.attach`, an interrupted job gives the result of the script without that
+call under torchrun.
 
-`starts` lists the epoch and the batch at which each attempt starts. After a kill, a job repeats one completed step, so
-that it can compare that step with the original.
+`starts` lists the epoch and the batch at which each attempt starts. After a kill, a job repeats one
+completed step, so that it can compare that step with the original.
 """
 
 from __future__ import annotations
@@ -25,17 +26,24 @@ BATCH_SIZE, BATCHES, WORKERS = 4, 13, 2
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The output directory of each case under torchrun, with three ranks and without any line of reknit."""
+    """The output directory of each case under torchrun, with three ranks and without any line of
+    reknit.
+    """
     source = tmp_path_factory.mktemp("source")
     lines = (SCRIPTS / f"{SCRIPT}.py").read_text().splitlines()
-    (source / f"{SCRIPT}.py").write_text("\n".join(line for line in lines if not line.endswith("# reknit")))
+    (source / f"{SCRIPT}.py").write_text(
+        "\n".join(line for line in lines if not line.endswith("# reknit"))
+    )
     cases = {f"{SCRIPT}:{case}": {"CASE": case} for case in ("ddp", "fsdp", "manual", "resize")}
-    outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(3), cases, source=source)
+    outcomes = run_in_sequence(
+        tmp_path_factory.mktemp("torchrun"), torchrun(3), cases, source=source
+    )
     return {name.partition(":")[2]: outcome.out for name, outcome in outcomes.items()}
 
 
 def launch(sandbox: Sandbox, case: str, ranks: int = 3, **variables: str) -> Command:
-    # Importing Lightning takes longer than the training, so the agent does it once for all ranks and attempts.
+    # Importing Lightning takes longer than the training, so the agent does it once for all ranks
+    # and attempts.
     package = "pytorch_lightning" if case == "manual" else "lightning.pytorch"
     preload = {name: f"{modules},{package}" for name, modules in WITH_TORCH.items()}
     launcher = reknit_run(ranks, "--job=lightning", "--max-restarts=10", f"--grace={TIMEOUT}")
@@ -54,7 +62,11 @@ def stop(sandbox: Sandbox, case: str, point: str, **variables: str) -> Command:
     """Run the job until it reaches a point, and then send SIGTERM to the launcher."""
     job = launch(sandbox, case, STOP_AT=point, **variables)
     out = sandbox.directory / "out"
-    until(lambda: len(list(out.glob("waiting-*"))) == 3 or job.process.poll() is not None, point, TIMEOUT)
+    until(
+        lambda: len(list(out.glob("waiting-*"))) == 3 or job.process.poll() is not None,
+        point,
+        TIMEOUT,
+    )
     job.signal(signal.SIGTERM)
     assert job.wait(TIMEOUT) != 0, job.shown
     assert "before stopping" in job.shown, job.shown
@@ -68,7 +80,9 @@ def records(out: Path, name: str, rank: int = 0) -> list[Any]:
 
 
 def assert_same_results(sandbox: Sandbox, expected: Path) -> None:
-    """Compare the weights, counters and checkpoint files, and the metrics at the end of every epoch."""
+    """Compare the weights, counters and checkpoint files, and the metrics at the end of every
+    epoch.
+    """
     actual = sandbox.directory / "out"
     for rank in range(3):
         epochs = dict(records(expected, "metrics", rank))
@@ -77,8 +91,12 @@ def assert_same_results(sandbox: Sandbox, expected: Path) -> None:
         assert records(actual, "result", rank) == records(expected, "result", rank)
 
 
-def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(sandbox: Sandbox, reference: dict[str, Path]) -> None:
-    """The script has loader workers, accumulation, plateau schedulers, early stopping and two `ModelCheckpoint`s."""
+def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
+    sandbox: Sandbox, reference: dict[str, Path]
+) -> None:
+    """The script has loader workers, accumulation, plateau schedulers, early stopping and two
+    `ModelCheckpoint`s.
+    """
     stop(sandbox, "ddp", "1:8", KILL_AT="0:11,save-6,1:1")
     complete(sandbox, "ddp", KILL_AT="validation-13,save-15,end")
 
@@ -87,14 +105,17 @@ def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(sandbox: Sandbox, re
     [result] = records(reference["ddp"], "result")
     assert result["step"] < 9 * 7, "the reference must stop early"
     assert_same_results(sandbox, reference["ddp"])
-    # The third attempt resumes at batch 8 and ends the epoch. It may load one earlier batch for each worker.
+    # The third attempt resumes at batch 8 and ends the epoch. It may load one earlier batch for
+    # each worker.
     loaded = records(out, "loaded")
     attempt = [index for index, entry in enumerate(loaded) if entry == "attempt"][2]
     count = loaded.index("epoch end", attempt) - attempt - 1
     assert (BATCHES - 8) * BATCH_SIZE <= count <= (BATCHES - 8 + WORKERS) * BATCH_SIZE
 
 
-def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(sandbox: Sandbox, reference: dict[str, Path]) -> None:
+def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(
+    sandbox: Sandbox, reference: dict[str, Path]
+) -> None:
     """The resumes are in mid-epoch, at the last batch of an epoch, and at its first batch."""
     complete(sandbox, "fsdp", KILL_AT="0:5,0:end,1:1,2:3")
     assert records(sandbox.directory / "out", "starts") == ["0:0", "0:2", "0:10", "0:12", "2:0"]
@@ -104,9 +125,12 @@ def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(sandbox: Sandbox, 
 def test_manual_optimization_resumes_exactly_with_pytorch_lightning(
     sandbox: Sandbox, reference: dict[str, Path]
 ) -> None:
-    """The script carries gradients across batches, reloads its loader, and has a sampler that Lightning wraps."""
+    """The script carries gradients across batches, reloads its loader, and has a sampler that
+    Lightning wraps.
+    """
     complete(sandbox, "manual", KILL_AT="0:4,1:1,1:7,2:end")
-    # An epoch ends inside an accumulation, so the next snapshot follows the first optimizer step of the next epoch.
+    # An epoch ends inside an accumulation, so the next snapshot follows the first optimizer step of
+    # the next epoch.
     assert records(sandbox.directory / "out", "starts") == ["0:0", "0:3", "0:9", "1:6", "2:9"]
     assert_same_results(sandbox, reference["manual"])
 
@@ -119,7 +143,9 @@ def samples_by_step(out: Path) -> dict[int, list[int]]:
     return {step: sorted(indices) for step, indices in steps.items()}
 
 
-def test_resize_keeps_the_global_batch_or_is_rejected(sandbox: Sandbox, reference: dict[str, Path]) -> None:
+def test_resize_keeps_the_global_batch_or_is_rejected(
+    sandbox: Sandbox, reference: dict[str, Path]
+) -> None:
     stop(sandbox, "resize", "1:3")
     rejected = launch(sandbox, "resize", 2, ACCUMULATION="4")
     assert rejected.wait(TIMEOUT) != 0, rejected.shown
@@ -129,8 +155,11 @@ def test_resize_keeps_the_global_batch_or_is_rejected(sandbox: Sandbox, referenc
     out = sandbox.directory / "out"
     assert records(out, "starts") == ["0:0", "1:6", "1:9"]
     expected = samples_by_step(reference["resize"])
-    assert {step: sorted(set(indices)) for step, indices in samples_by_step(out).items()} == expected
+    assert {
+        step: sorted(set(indices)) for step, indices in samples_by_step(out).items()
+    } == expected
     [result], [uninterrupted] = records(out, "result"), records(reference["resize"], "result")
     assert (result["step"], result["lr"]) == (uninterrupted["step"], uninterrupted["lr"])
-    for name, values in uninterrupted["weights"].items():  # The gradients are added in another order.
+    # The gradients are added in another order.
+    for name, values in uninterrupted["weights"].items():
         assert result["weights"][name] == pytest.approx(values, abs=1e-4)

@@ -1,4 +1,6 @@
-"""A LightningCLI script keeps its `ckpt_path`, its log directory and its CSV log across restarts."""
+"""A LightningCLI script keeps its `ckpt_path`, its log directory and its CSV log across
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +32,27 @@ def result(sandbox: Sandbox, out: str) -> Any:
     return json.loads((sandbox.directory / out / "result.json").read_text())
 
 
-def fit(sandbox: Sandbox, *args: str, flags: tuple[str, ...] = (), code: int = 0, **variables: str) -> str:
+def fit(
+    sandbox: Sandbox, *args: str, flags: tuple[str, ...] = (), code: int = 0, **variables: str
+) -> str:
     variables |= preloading("lightning.pytorch.cli")
     job = run_source(
-        sandbox, reknit_run(2, "--job=cli", *flags), SOURCE, "actual", "fit", *args, code=code, **variables
+        sandbox,
+        reknit_run(2, "--job=cli", *flags),
+        SOURCE,
+        "actual",
+        "fit",
+        *args,
+        code=code,
+        **variables,
     )
     assert "reknit: warning" not in job.shown, job.shown
     return job.shown
 
 
-def test_run_with_the_last_checkpoint_is_resumed_and_extended(sandbox: Sandbox, reference: Sandbox) -> None:
+def test_run_with_the_last_checkpoint_is_resumed_and_extended(
+    sandbox: Sandbox, reference: Sandbox
+) -> None:
     shown = fit(sandbox, "--ckpt_path=last", "--trainer.max_epochs=2", KILL_AT="9,14")
     assert "continues from reknit's state" in shown, shown
     assert shown.count("pass save_config_kwargs") == 1, shown
@@ -55,6 +68,8 @@ def test_run_that_began_at_a_checkpoint_of_lightning_resumes(
 ) -> None:
     """With workers, Lightning starts the sampler before it sets the restored epoch."""
     path = f"--ckpt_path={reference.directory}/expected/fixed/checkpoints/epoch=0-step=8.ckpt"
-    run_source(sandbox, torchrun(2), without_reknit(SOURCE), "expected", "fit", path, WORKERS=workers)
+    run_source(
+        sandbox, torchrun(2), without_reknit(SOURCE), "expected", "fit", path, WORKERS=workers
+    )
     fit(sandbox, path, KILL_AT="13,22", WORKERS=workers)
     assert result(sandbox, "actual") == result(sandbox, "expected")

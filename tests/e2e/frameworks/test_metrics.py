@@ -1,4 +1,6 @@
-"""The integrations report the metrics of a Trainer, and `--keep-best` keeps the weights that were evaluated."""
+"""The integrations report the metrics of a Trainer, and `--keep-best` keeps the weights that were
+evaluated.
+"""
 
 from __future__ import annotations
 
@@ -75,12 +77,23 @@ CHECK = 'assert recorder.latest()["loss"].step == 29, recorder.latest()'
 
 @pytest.mark.slow
 @pytest.mark.parametrize("framework", SCRIPTS)
-def test_trainer_reports_its_loss_and_keeps_the_best_evaluation(sandbox: Sandbox, framework: str) -> None:
+def test_trainer_reports_its_loss_and_keeps_the_best_evaluation(
+    sandbox: Sandbox, framework: str
+) -> None:
     require(framework)
     script = sandbox.script("train.py", COMMON + SCRIPTS[framework] + CHECK)
-    flags = ("--job=t", "--nproc-per-node=2", "--max-restarts=0", "--keep=1", "--keep-best=min:eval_score")
+    flags = (
+        "--job=t",
+        "--nproc-per-node=2",
+        "--max-restarts=0",
+        "--keep=1",
+        "--keep-best=min:eval_score",
+    )
     assert "warning: --keep-best" not in sandbox.call("run", *flags, str(script)).shown
     rows = sandbox.json("checkpoints", "ls", "--job=t")
-    assert [(row["step"], row["measured"]) for row in rows] == [(30, {"eval_score": 10.0}), (20, {"eval_score": 0.0})]
+    assert [(row["step"], row["measured"]) for row in rows] == [
+        (30, {"eval_score": 10.0}),
+        (20, {"eval_score": 0.0}),
+    ]
     weights = reknit.load(rows[1]["path"])["model"]["layer.weight"]
     assert weights.tolist() == json.loads((sandbox.directory / "weights-20.json").read_text())

@@ -98,21 +98,29 @@ _FLAGS = "--job", "stream", "--max-restarts", "0"
 
 
 def test_litdata_yields_the_samples_of_a_fixed_size_run(sandbox: Sandbox) -> None:
-    """litdata derives the order of an epoch from the size at its start, so both epochs start with two ranks."""
+    """litdata derives the order of an epoch from the size at its start, so both epochs start with
+    two ranks.
+    """
     require("litdata")
-    reference = result_line(run_source(sandbox, torchrun(2), _LITDATA, "expected").shown.splitlines())
+    reference = result_line(
+        run_source(sandbox, torchrun(2), _LITDATA, "expected").shown.splitlines()
+    )
     steps = json.loads(reference.removeprefix("RESULT "))
     assert sorted(sample for step in steps for sample in step) == sorted(2 * list(range(240)))
 
     for ranks, stop in (2, 5), (3, 11), (2, 27), (1, 0):
         variables = preloading("litdata") | {"STOP": str(stop)}
-        job = run_source(sandbox, reknit_run(ranks, *_FLAGS), _LITDATA, "actual", code=int(stop > 0), **variables)
+        job = run_source(
+            sandbox, reknit_run(ranks, *_FLAGS), _LITDATA, "actual", code=int(stop > 0), **variables
+        )
         assert not stop or f"saved step {stop} " in job.shown, job.shown
         assert "warning:" not in job.shown, job.shown
     assert result_line(job.shown.splitlines()) == reference
 
 
-@pytest.mark.parametrize(("resizable", "stop"), [(True, 10), (False, 24)], ids=["declared", "between_epochs"])
+@pytest.mark.parametrize(
+    ("resizable", "stop"), [(True, 10), (False, 24)], ids=["declared", "between_epochs"]
+)
 def test_lightning_loses_no_prefetched_batch(sandbox: Sandbox, resizable: bool, stop: int) -> None:
     variables = preloading("lightning") | {"RESIZABLE": str(resizable), "STOP": str(stop)}
     run_source(sandbox, reknit_run(2, *_FLAGS), _LIGHTNING, "actual", code=1, **variables)

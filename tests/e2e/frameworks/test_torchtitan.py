@@ -7,7 +7,14 @@ import random
 from pathlib import Path
 
 from support.documentation import recipe
-from support.framework_jobs import RANKS, preloading, require, results, run_source, run_with_failures
+from support.framework_jobs import (
+    RANKS,
+    preloading,
+    require,
+    results,
+    run_source,
+    run_with_failures,
+)
 from support.launcher_comparison import SCRIPTS, torchrun
 from support.launchers import Sandbox
 
@@ -39,13 +46,17 @@ def write_inputs(directory: Path) -> None:
     from tokenizers import Tokenizer, models, pre_tokenizers
 
     words, generator = [f"word{number}" for number in range(60)], random.Random(0)
-    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, words[0]))
+    tokenizer = Tokenizer(
+        models.WordLevel({word: number for number, word in enumerate(words)}, words[0])
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     (directory / "tokenizer").mkdir()
     tokenizer.save(str(directory / "tokenizer" / "tokenizer.json"))
     texts = [" ".join(generator.choices(words, k=generator.randint(5, 50))) for _ in range(90)]
     (directory / "documents").mkdir()
-    (directory / "documents" / "train.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    (directory / "documents" / "train.jsonl").write_text(
+        "\n".join(json.dumps({"text": text}) for text in texts)
+    )
     (directory / "job.toml").write_text(CONFIGURATION)
 
 

@@ -1,4 +1,6 @@
-"""After a requeue at another size, both Trainers take the steps that they take at a fixed size under torchrun."""
+"""After a requeue at another size, both Trainers take the steps that they take at a fixed size
+under torchrun.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +24,23 @@ def records(out: Path) -> dict[str, set[int]]:
 
 
 def test_trainers_keep_their_samples_validations_and_weights(sandbox: Sandbox) -> None:
-    """The later trainings begin at another size than the run did. With one rank, Accelerate does not use DDP."""
+    """The later trainings begin at another size than the run did.
+
+    With one rank, Accelerate does not use DDP.
+    """
     source = (SCRIPTS / "trainers_resized.py").read_text()
     variables = preloading("lightning.pytorch,transformers.trainer")
-    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # The forkserver must not have threads.
+    # The forkserver must not have threads.
+    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
     for ranks, kill in ((2, "limited:2"), (4, "dropped:3"), (1, "")):
         launcher = reknit_run(ranks, "--job=resized", "--max-restarts=0")
-        job = run_source(sandbox, launcher, source, "actual", code=int(bool(kill)), KILL_AT=kill, **variables)
+        job = run_source(
+            sandbox, launcher, source, "actual", code=int(bool(kill)), KILL_AT=kill, **variables
+        )
         assert not kill or f"killed at {kill}" in job.shown, job.shown
-        assert ("changed the Trainer's gradient accumulation" in job.shown) == (ranks != 2), job.shown
+        assert ("changed the Trainer's gradient accumulation" in job.shown) == (ranks != 2), (
+            job.shown
+        )
     run_source(sandbox, torchrun(2), without_reknit(source), "expected")
 
     actual = sandbox.directory / "actual"

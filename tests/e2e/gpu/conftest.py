@@ -7,7 +7,9 @@ from support.launchers import Sandbox
 
 
 @pytest.fixture
-def gpu_jobs(sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> GpuJobs:
+def gpu_jobs(
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> GpuJobs:
     run_directory = tmp_path_factory.getbasetemp()
     if hasattr(pytestconfig, "workerinput"):  # Each worker of pytest-xdist has a subdirectory.
         run_directory = run_directory.parent

@@ -1,4 +1,7 @@
-"""Parallelism and frameworks on GPUs. After a kill, the result is that of the script without reknit under torchrun."""
+"""Parallelism and frameworks on GPUs.
+
+After a kill, the result is that of the script without reknit under torchrun.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,15 @@ def assert_resumed_once(job: Command) -> None:
     assert "may not resume exactly" not in job.shown, job.shown
 
 
-def assert_exact_resume(gpu_jobs: GpuJobs, script: str, *, ranks: int, kill: int, preload: str) -> None:
+def assert_exact_resume(
+    gpu_jobs: GpuJobs, script: str, *, ranks: int, kill: int, preload: str
+) -> None:
     expected = gpu_jobs.reference(script=script, ranks=ranks)
     assert len(results(expected)) == ranks
 
-    job = gpu_jobs.run(f"kill={kill}", script=script, ranks=ranks, flags=STOP_ON_MISMATCH, **preloading(preload))
+    job = gpu_jobs.run(
+        f"kill={kill}", script=script, ranks=ranks, flags=STOP_ON_MISMATCH, **preloading(preload)
+    )
 
     assert_resumed_once(job)
     assert reports("RESULT", job) == reports("RESULT", expected), job.shown
@@ -47,13 +54,26 @@ def test_accelerate_with_a_compiled_model_resumes_exactly(gpu_jobs: GpuJobs) -> 
 @pytest.mark.gpu
 def test_accelerate_config_gives_the_result_of_accelerate_launch(gpu_jobs: GpuJobs) -> None:
     sandbox = gpu_jobs.sandbox
-    fsdp = "{fsdp_version: 2, fsdp_reshard_after_forward: true, fsdp_cpu_ram_efficient_loading: false}"
-    sandbox.script("fsdp.yaml", f"distributed_type: FSDP\nmixed_precision: bf16\nnum_processes: 2\nfsdp_config: {fsdp}")
-    launcher = [sys.executable, "-m", "accelerate.commands.launch", "--config_file=fsdp.yaml", "--main_process_port=0"]
+    fsdp = (
+        "{fsdp_version: 2, fsdp_reshard_after_forward: true, fsdp_cpu_ram_efficient_loading: false}"
+    )
+    sandbox.script(
+        "fsdp.yaml",
+        f"distributed_type: FSDP\nmixed_precision: bf16\nnum_processes: 2\nfsdp_config: {fsdp}",
+    )
+    launcher = [
+        sys.executable,
+        "-m",
+        "accelerate.commands.launch",
+        "--config_file=fsdp.yaml",
+        "--main_process_port=0",
+    ]
     expected = start(sandbox, launcher, "gpu_accelerate_config", "expected", "plain")
     assert expected.wait() == 0, expected.shown
 
-    job = gpu_jobs.start("kill=5", script="gpu_accelerate_config", flags="--accelerate-config=fsdp.yaml")
+    job = gpu_jobs.start(
+        "kill=5", script="gpu_accelerate_config", flags="--accelerate-config=fsdp.yaml"
+    )
     job.until(READY)
     sandbox.open("continue")
     gpu_jobs.finish(job)
@@ -66,7 +86,9 @@ def test_accelerate_config_gives_the_result_of_accelerate_launch(gpu_jobs: GpuJo
 
 @pytest.mark.gpu
 def test_transformers_resumes_exactly(gpu_jobs: GpuJobs) -> None:
-    assert_exact_resume(gpu_jobs, "gpu_transformers", ranks=2, kill=7, preload="transformers.trainer")
+    assert_exact_resume(
+        gpu_jobs, "gpu_transformers", ranks=2, kill=7, preload="transformers.trainer"
+    )
 
 
 @pytest.mark.gpu
@@ -80,25 +102,39 @@ def test_deepspeed_resumes_exactly(gpu_jobs: GpuJobs) -> None:
     sandbox = gpu_jobs.sandbox
     source = (SCRIPTS / "deepspeed_engines.py").read_text()
     engines = "stage1_bf16", "stage2_fp16", "stage3_offload"
-    run_source(sandbox, torchrun(2), without_reknit(source), "expected", *engines, DS_ACCELERATOR="cuda")
+    run_source(
+        sandbox, torchrun(2), without_reknit(source), "expected", *engines, DS_ACCELERATOR="cuda"
+    )
 
     variables = {"DS_ACCELERATOR": "cuda", "KILL_AT": "13", **preloading("deepspeed")}
-    job = run_source(sandbox, reknit_run(2, STOP_ON_MISMATCH), source, "actual", *engines, **variables)
+    job = run_source(
+        sandbox, reknit_run(2, STOP_ON_MISMATCH), source, "actual", *engines, **variables
+    )
 
     assert_resumed_once(job)
     for name in ("result-0", "result-1"):
-        assert (sandbox.directory / "actual" / name).read_text() == (sandbox.directory / "expected" / name).read_text()
+        assert (sandbox.directory / "actual" / name).read_text() == (
+            sandbox.directory / "expected" / name
+        ).read_text()
     sandbox.assert_no_processes()
 
 
 @pytest.mark.gpu
 def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
-    """With two ranks, the order of a sum does not matter. The slow kernels would expose a copy that does not wait."""
-    options = "kill=15 every=2 gpu=0.2 slow_until=selected"  # The ranks select servers only between two steps.
+    """With two ranks, the order of a sum does not matter.
+
+    The slow kernels would expose a copy that does not wait.
+    """
+    # The ranks select servers only between two steps.
+    options = "kill=15 every=2 gpu=0.2 slow_until=selected"
     job = gpu_jobs.start(options, flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
     until_or_exit([job], lambda: reports("START", job), "the start of the ranks")
     events = JobEvents(gpu_jobs.sandbox, JOB, follow=True)
-    until_or_exit([job], lambda: any(one["shares"] for one in events.of("reduction.selected")), "a selected server")
+    until_or_exit(
+        [job],
+        lambda: any(one["shares"] for one in events.of("reduction.selected")),
+        "a selected server",
+    )
     (gpu_jobs.sandbox.directory / "selected").touch()
     gpu_jobs.finish(job)
 
@@ -109,7 +145,9 @@ def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
 @pytest.mark.gpu(3)
 def test_job_that_grows_and_shrinks_differs_only_by_rounding(gpu_jobs: GpuJobs) -> None:
     def run(ranks: int, *, code: int) -> Command:
-        return gpu_jobs.run("kill=3,9", script="gpu_resize", ranks=ranks, flags="--max-restarts=0", code=code)
+        return gpu_jobs.run(
+            "kill=3,9", script="gpu_resize", ranks=ranks, flags="--max-restarts=0", code=code
+        )
 
     expected = results(gpu_jobs.reference(script="gpu_resize", ranks=1))[0]
 

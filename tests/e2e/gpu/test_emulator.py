@@ -1,4 +1,7 @@
-"""The emulator behaves as CUDA and NCCL are documented to. On real GPUs, these tests check those assumptions."""
+"""The emulator behaves as CUDA and NCCL are documented to.
+
+On real GPUs, these tests check those assumptions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Tests that no state is saved after a collective has failed, although the kernels behind it have run."""
+"""Tests that no state is saved after a collective has failed, although the kernels behind it have
+run.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,12 @@ def resumed_steps(job: Command) -> list[int]:
     return [int(step) for step in re.findall(r"resuming after step (\d+)", job.shown)]
 
 
-@pytest.mark.parametrize(("model", "error_handling"), [("", "1,3,2"), ("fsdp2", "3,1,2")], ids=["ddp", "fsdp2"])
-def test_no_snapshot_follows_an_nccl_timeout(gpu_jobs: GpuJobs, model: str, error_handling: str) -> None:
+@pytest.mark.parametrize(
+    ("model", "error_handling"), [("", "1,3,2"), ("fsdp2", "3,1,2")], ids=["ddp", "fsdp2"]
+)
+def test_no_snapshot_follows_an_nccl_timeout(
+    gpu_jobs: GpuJobs, model: str, error_handling: str
+) -> None:
     """The link fails before a snapshot, before a checkpoint, and before the final state."""
     job = gpu_jobs.run(
         f"{model} every=4 link=7,15,29 fault_timeout=2 error_handling={error_handling}",
@@ -45,10 +51,14 @@ def test_agent_saves_the_snapshot_before_the_timeout_with_nccl2(gpu_jobs: GpuJob
 
 @pytest.mark.parametrize("model", ["", "fsdp2"], ids=["ddp", "fsdp2"])
 def test_late_rank_is_no_failure_without_error_handling(gpu_jobs: GpuJobs, model: str) -> None:
-    """The first timeout is harmless. After the second one, the collective waits until reknit ends the hang."""
+    """The first timeout is harmless.
+
+    After the second one, the collective waits until reknit ends the hang.
+    """
     job = gpu_jobs.run(
         f"{model} every=4 hang=7 seconds=3 link=15 fault_timeout=1",
-        flags="--max-restarts 3 --stuck-after 12",  # On a busy machine, a slow step can cause another restart.
+        # On a busy machine, a slow step can cause another restart.
+        flags="--max-restarts 3 --stuck-after 12",
         TORCH_NCCL_ASYNC_ERROR_HANDLING="0",
         TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="10",
     )
@@ -57,7 +67,9 @@ def test_late_rank_is_no_failure_without_error_handling(gpu_jobs: GpuJobs, model
     assert not re.search(r"has failed \((TIMEOUT|REMOTE_ERROR)\)", job.shown), job.shown
 
 
-@pytest.mark.parametrize("blocking_wait", ["0", "1"], ids=["on_one_rank", "caught_in_blocking_wait"])
+@pytest.mark.parametrize(
+    "blocking_wait", ["0", "1"], ids=["on_one_rank", "caught_in_blocking_wait"]
+)
 def test_no_snapshot_follows_a_failure_in_a_subgroup(gpu_jobs: GpuJobs, blocking_wait: str) -> None:
     job = gpu_jobs.run(
         "link=5 catch" if blocking_wait == "1" else "link=5",
@@ -71,9 +83,14 @@ def test_no_snapshot_follows_a_failure_in_a_subgroup(gpu_jobs: GpuJobs, blocking
     assert resumed_steps(job) == [4], job.shown
 
 
-def test_snapshot_ignores_a_pending_irecv_but_not_a_failure_in_state_dict(gpu_jobs: GpuJobs) -> None:
+def test_snapshot_ignores_a_pending_irecv_but_not_a_failure_in_state_dict(
+    gpu_jobs: GpuJobs,
+) -> None:
     job = gpu_jobs.run(
-        "link=6 fault_timeout=2", script="gpu_prefetch", flags="--max-restarts 1", TORCH_NCCL_ASYNC_ERROR_HANDLING="2"
+        "link=6 fault_timeout=2",
+        script="gpu_prefetch",
+        flags="--max-restarts 1",
+        TORCH_NCCL_ASYNC_ERROR_HANDLING="2",
     )
     total = [sum(range(1, 9))] * 4
     assert results(job) == {0: total, 1: total}, job.shown

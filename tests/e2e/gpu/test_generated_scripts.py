@@ -1,4 +1,7 @@
-"""Generated training scripts with CUDA and NCCL. SCRIPT_COUNT sets their number, and SCRIPT_SEED selects others."""
+"""Generated training scripts with CUDA and NCCL.
+
+SCRIPT_COUNT sets their number, and SCRIPT_SEED selects others.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +26,32 @@ COUNT = int(os.environ.get("SCRIPT_COUNT", len(SAMPLE)))
 
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
-    """Return the sample, followed by cases that alternate between faults of the GPU and other interruptions."""
+    """Return the sample, followed by cases that alternate between faults of the GPU and other
+    interruptions.
+    """
     generated = generate(int(os.environ.get("SCRIPT_SEED", "0")), "cuda")
     assert len(generated) >= COUNT, f"SCRIPT_COUNT can be at most {len(generated)} with this seed"
-    sample = [next(case for case in generated if (case.parallelism, case.interruption) == pair) for pair in SAMPLE]
+    sample = [
+        next(case for case in generated if (case.parallelism, case.interruption) == pair)
+        for pair in SAMPLE
+    ]
     remaining = [case for case in generated if case not in sample]
     gpu_faults = [case for case in remaining if case.interruption in CUDA_INTERRUPTIONS]
     other_faults = [case for case in remaining if case not in gpu_faults]
-    return sample + [case for pair in itertools.zip_longest(gpu_faults, other_faults) for case in pair if case]
+    return sample + [
+        case for pair in itertools.zip_longest(gpu_faults, other_faults) for case in pair if case
+    ]
 
 
 @pytest.fixture(scope="module")
 def references(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, cases: list[Case]
 ) -> dict[str, Outcome]:
-    selected = [cases[item.callspec.params["index"]] for item in request.session.items if item.path == request.path]
+    selected = [
+        cases[item.callspec.params["index"]]
+        for item in request.session.items
+        if item.path == request.path
+    ]
     runnable = [case for case in selected if case.ranks <= torch.cuda.device_count()]
     return run_references(tmp_path_factory.mktemp("torchrun"), runnable)
 

@@ -16,8 +16,13 @@ def root_causes(node: Command) -> list[str]:
     return re.findall(r"root cause: (.*)", node.shown)
 
 
-def test_watchdog_timeout_checks_the_node_of_the_absent_rank_or_all_nodes(gpu_jobs: GpuJobs) -> None:
-    """First the host of rank 1 hangs. Later its device hangs, after both ranks have enqueued the collective."""
+def test_watchdog_timeout_checks_the_node_of_the_absent_rank_or_all_nodes(
+    gpu_jobs: GpuJobs,
+) -> None:
+    """First the host of rank 1 hangs.
+
+    Later its device hangs, after both ranks have enqueued the collective.
+    """
     nodes = gpu_jobs.start_nodes("hang=6 gpu_hang=18 fault_timeout=6 every=4")
     nodes[0].until("root cause: ")
     assert "rank 1 did not reach all_reduce" in root_causes(nodes[0])[0], nodes[0].shown
@@ -40,7 +45,9 @@ def test_watchdog_timeout_names_the_absent_rank_without_state(gpu_jobs: GpuJobs)
 
 
 def test_hang_before_the_first_collective_is_detected(gpu_jobs: GpuJobs) -> None:
-    job = gpu_jobs.run("no_state hang=setup seconds=120", flags="--stuck-after 8 --max-restarts 0", code=1)
+    job = gpu_jobs.run(
+        "no_state hang=setup seconds=120", flags="--stuck-after 8 --max-restarts 0", code=1
+    )
     assert "rank 1 did not reach" in root_causes(job)[0], job.shown
 
 

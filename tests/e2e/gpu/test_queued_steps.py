@@ -26,7 +26,10 @@ def test_sigterm_saves_within_a_few_steps(gpu_jobs: GpuJobs) -> None:
 
 
 def test_snapshot_cost_excludes_queued_kernels(gpu_jobs: GpuJobs) -> None:
-    """The automatic interval is proportional to this cost. The first snapshots follow steps that have synchronized."""
+    """The automatic interval is proportional to this cost.
+
+    The first snapshots follow steps that have synchronized.
+    """
     job = gpu_jobs.start("gpu=1.5 item=forward every=3", REKNIT_LOG_LEVEL="debug")
 
     def costs() -> list[float]:
@@ -34,22 +37,33 @@ def test_snapshot_cost_excludes_queued_kernels(gpu_jobs: GpuJobs) -> None:
         return [float(seconds) for step, seconds in found if int(step) >= 9]
 
     def has_short_snapshot() -> bool:
-        return any(cost < 0.75 for cost in costs())  # Queued kernels would delay every snapshot, and load only some.
+        # Queued kernels would delay every snapshot, and load only some.
+        return any(cost < 0.75 for cost in costs())
 
-    until_or_exit([job], lambda: has_short_snapshot() or len(costs()) >= 5, "the snapshots from step 9")
+    until_or_exit(
+        [job], lambda: has_short_snapshot() or len(costs()) >= 5, "the snapshots from step 9"
+    )
     assert has_short_snapshot(), job.shown
 
 
 def counts_after_step(job: Command | Reference, counter: str) -> dict[int, int]:
-    """Return the increase of a counter from the end of each step's body to the end of the next one."""
+    """Return the increase of a counter from the end of each step's body to the end of the next
+    one.
+    """
     pairs = itertools.pairwise(reports("STEP", job)[0])
     return {before["step"]: after[counter] - before[counter] for before, after in pairs}
 
 
 @pytest.mark.emulated
-@pytest.mark.parametrize(("item", "allowed_waits"), [("item=forward", 0), ("", 1)], ids=["item", "no_item"])
-def test_ordinary_step_adds_no_synchronization(gpu_jobs: GpuJobs, item: str, allowed_waits: int) -> None:
-    """Each of these long steps is a coordination point, which waits for the previous step unless the script has."""
+@pytest.mark.parametrize(
+    ("item", "allowed_waits"), [("item=forward", 0), ("", 1)], ids=["item", "no_item"]
+)
+def test_ordinary_step_adds_no_synchronization(
+    gpu_jobs: GpuJobs, item: str, allowed_waits: int
+) -> None:
+    """Each of these long steps is a coordination point, which waits for the previous step unless
+    the script has.
+    """
     options = f"{item} batches=7 layers=8 trace"
     job = gpu_jobs.run(f"{options} gpu=0.55 every=100", REKNIT_LOG_LEVEL="debug")
     reference = gpu_jobs.reference(f"{options} gpu=0.01")
@@ -63,6 +77,7 @@ def test_ordinary_step_adds_no_synchronization(gpu_jobs: GpuJobs, item: str, all
         expected = counts_after_step(reference, counter)
         added = {step: actual[step] - expected[step] for step in ordinary}
         assert max(added.values()) <= allowed, (counter, added, recorded)
-    # A wait for the latest step would empty the queue every time. A busy machine can do so occasionally.
+    # A wait for the latest step would empty the queue every time. A busy machine can do so
+    # occasionally.
     is_idle_after = reports("IDLE", job)[0]
     assert not all(is_idle_after[step] for step in ordinary), job.shown

@@ -1,4 +1,7 @@
-"""Broker failures in a job on a cluster of three brokers. The tests share the job and run in order."""
+"""Broker failures in a job on a cluster of three brokers.
+
+The tests share the job and run in order.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,13 @@ from support.agents import until
 from support.clusters import Cluster
 from support.launchers import Command, Sandbox
 from support.runs.multi_host_job import send_signal
-from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline, wait_until_training_together
+from support.runs.step_notes import (
+    SCRIPT,
+    Step,
+    StepLog,
+    assert_matches_baseline,
+    wait_until_training_together,
+)
 from support.runs.timings import record
 from support.timeouts import TIMEOUT
 
@@ -31,17 +40,24 @@ class ClusterJob:
     launchers: dict[str, Command]
 
     def latest_step(self, worker: str) -> Step:
-        return max((step for step in self.notes.read() if step.worker == worker), key=lambda step: step.time)
+        return max(
+            (step for step in self.notes.read() if step.worker == worker),
+            key=lambda step: step.time,
+        )
 
     def fail(self, *pids: int, leader: bool, workers_afterwards: int) -> None:
-        """Kill a broker and the given processes, wait until training continues, and restart the broker."""
+        """Kill a broker and the given processes, wait until training continues, and restart the
+        broker.
+        """
         asyncio.run(self.cluster.wait_until_replicated())
         broker = (asyncio.run(self.cluster.leader()) + (0 if leader else 1)) % 3
         self.cluster.kill(broker)
         try:
             send_signal(signal.SIGKILL, *pids)
             wait_until_training_together(self.notes, workers_afterwards, TIMEOUT)
-            until(lambda: asyncio.run(self.cluster.leader()) != broker, "a live leader", TIMEOUT, 0.5)
+            until(
+                lambda: asyncio.run(self.cluster.leader()) != broker, "a live leader", TIMEOUT, 0.5
+            )
             step = self.latest_step("a-0").step
             until(
                 lambda: self.sandbox.json("status", "--job=t")["progress"]["committed"] > step,
@@ -62,13 +78,22 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
     with Cluster(tmp_path_factory.mktemp("brokers")) as cluster:
         asyncio.run(cluster.formed())
         nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
-        flags = (nats, "--ring", "--job=t", "--nnodes=1:2", "--last-call=0", "--checkpoint-every-steps=20")
+        flags = (
+            nats,
+            "--ring",
+            "--job=t",
+            "--nnodes=1:2",
+            "--last-call=0",
+            "--checkpoint-every-steps=20",
+        )
         launchers = {}
         try:
             for service in SERVICES:
                 sandbox.start("service", service, nats)
             for node in "ab":
-                launchers[node] = sandbox.start("run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1")
+                launchers[node] = sandbox.start(
+                    "run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1"
+                )
                 wait_until_training_together(notes, len(launchers), TIMEOUT)
             yield ClusterJob(sandbox, cluster, notes, launchers)
         finally:
@@ -101,7 +126,10 @@ def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) ->
     asyncio.run(job.cluster.wait_until_replicated())
     before, killed_at = job.latest_step("a-0"), time.time()
     job.fail(
-        launcher.pid, *(child.pid for child in launcher.children(recursive=True)), leader=True, workers_afterwards=1
+        launcher.pid,
+        *(child.pid for child in launcher.children(recursive=True)),
+        leader=True,
+        workers_afterwards=1,
     )
     assert job.latest_step("a-0").pid == before.pid
     resumed_at = min(step.time for step in job.notes.read() if step.generation > before.generation)
@@ -110,7 +138,10 @@ def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) ->
 
 def test_no_step_or_generation_is_lost_or_duplicated(job: ClusterJob) -> None:
     asyncio.run(job.cluster.wait_until_replicated())
-    generations = [world["generation"] for world in job.sandbox.json("status", "--membership", "--history", "--job=t")]
+    generations = [
+        world["generation"]
+        for world in job.sandbox.json("status", "--membership", "--history", "--job=t")
+    ]
     assert generations == list(range(1, len(generations) + 1))
     assert job.sandbox.json("ledger", "verify", "--job=t")["ok"]
     job.sandbox.call("stop", "--job=t")

@@ -1,4 +1,6 @@
-"""A real Prometheus scrapes a job, and evaluates the alert rules and the queries of the Grafana dashboard."""
+"""A real Prometheus scrapes a job, and evaluates the alert rules and the queries of the Grafana
+dashboard.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ def installed(name: str) -> str:
 
 @contextlib.contextmanager
 def prometheus(directory: Path, monitor: str) -> Iterator[httpx.Client]:
-    """Run Prometheus with the configuration in infra/, except for the scrape target and the intervals."""
+    """Run Prometheus with the configuration in infra/, except for the scrape target and the
+    intervals.
+    """
     config = yaml.safe_load((INFRA / "prometheus" / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["scrape_configs"][0]["static_configs"][0]["targets"] = [monitor]
@@ -77,34 +81,51 @@ def query(http: httpx.Client, expression: str) -> list[dict[str, Any]]:
 def test_prometheus_scrapes_a_run(sandbox: Sandbox) -> None:
     installed("prometheus")
     sandbox.script("train.py", TINY)
-    run = sandbox.start("run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000")
-    monitor = until(lambda: re.search(r"http://([^/\s]+)/", run.shown), "the dashboard's address", TIMEOUT, 0.1)
+    run = sandbox.start(
+        "run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000"
+    )
+    monitor = until(
+        lambda: re.search(r"http://([^/\s]+)/", run.shown), "the dashboard's address", TIMEOUT, 0.1
+    )
     with prometheus(sandbox.directory, monitor[1]) as http:
         until(lambda: rate(http) > 0, "a sample rate", TIMEOUT, 0.5)
         (target,) = http.get("/api/v1/targets").json()["data"]["activeTargets"]
         assert (target["health"], target["lastError"]) == ("up", "")
-        # The state and the histogram come from the event log, so they can appear later than the sample counter.
+        # The state and the histogram come from the event log, so they can appear later than the
+        # sample counter.
         running = 'reknit_job_state{job_name="digits", job="reknit", state="running"} == 1'
         until(lambda: query(http, running), "the running state", TIMEOUT, 0.5)
         # Every kind of process reports its memory.
         kinds = {"worker", "agent", "membership", "shards", "checkpoint", "monitor", "broker"}
         expression = "group by (process) (reknit_process_resident_memory_bytes)"
-        until(lambda: {s["metric"]["process"] for s in query(http, expression)} == kinds, "all processes", TIMEOUT, 0.5)
+        until(
+            lambda: {s["metric"]["process"] for s in query(http, expression)} == kinds,
+            "all processes",
+            TIMEOUT,
+            0.5,
+        )
         median = "histogram_quantile(0.5, rate(reknit_step_duration_seconds_bucket[1m])) > 0"
         until(lambda: query(http, median), "a median step duration", TIMEOUT, 0.5)
-        # All rules evaluate. Queries about failures, checkpoints and reduction servers have no data in this job.
+        # All rules evaluate. Queries about failures, checkpoints and reduction servers have no data
+        # in this job.
         until(lambda: all(rule["health"] == "ok" for rule in rules(http)), "rules", TIMEOUT, 0.5)
         # The job also logs no metrics, may have no snapshot yet, and is not in restart mode.
         absent = "recovery|checkpoint|failures|reduction|script_metric|snapshot|collectives"
         queries = [one for one in dashboard_queries() if not re.search(absent, one)]
-        until(lambda: all(query(http, one) for one in queries), f"a result for each of {queries}", TIMEOUT, 0.5)
+        until(
+            lambda: all(query(http, one) for one in queries),
+            f"a result for each of {queries}",
+            TIMEOUT,
+            0.5,
+        )
     run.signal(signal.SIGINT)
     assert run.wait() == 130, run.shown
 
 
 def rate(http: httpx.Client) -> float:
     return sum(
-        float(sample["value"][1]) for sample in query(http, 'rate(reknit_samples_total{job_name="digits"}[10s])')
+        float(sample["value"][1])
+        for sample in query(http, 'rate(reknit_samples_total{job_name="digits"}[10s])')
     )
 
 

@@ -1,4 +1,7 @@
-"""Runs infra/ray on a real Ray cluster in a network namespace. Ray's autoscaler starts the nodes as processes."""
+"""Runs infra/ray on a real Ray cluster in a network namespace.
+
+Ray's autoscaler starts the nodes as processes.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,18 @@ import pytest
 from support.agents import until
 from support.launchers import Command, Sandbox
 from support.runs.hosts import Hosts, NoHosts
-from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
-from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
+from support.runs.state_steps import (
+    STATE_SCRIPT,
+    assert_resumed_exactly,
+    repeated_steps,
+    wait_for_restart,
+)
+from support.runs.step_notes import (
+    SCRIPT,
+    StepLog,
+    assert_matches_baseline,
+    wait_until_training_together,
+)
 
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")
@@ -37,14 +50,20 @@ CONFIG = {
     "head_node_type": "ray.head.default",
     "available_node_types": {
         "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
-        "worker": {"resources": {"CPU": 1, "object_store_memory": MEMORY}, "node_config": {}, "max_workers": 6},
+        "worker": {
+            "resources": {"CPU": 1, "object_store_memory": MEMORY},
+            "node_config": {},
+            "max_workers": 6,
+        },
     },
     "upscaling_speed": 10,
     "idle_timeout_minutes": 5,
     "auth": {},
     "file_mounts": {},
     "cluster_synced_files": [],
-    **{f"{what}_commands": [] for what in ("initialization", "setup", "head_setup", "worker_setup")},
+    **{
+        f"{what}_commands": [] for what in ("initialization", "setup", "head_setup", "worker_setup")
+    },
     **{f"{role}_start_ray_commands": [] for role in ("head", "worker")},
 }
 Start = Callable[..., Command]
@@ -56,10 +75,18 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
     if importlib.util.find_spec("ray") is None:
         pytest.skip("needs: pip install ray")
     try:
-        with Hosts() as hosts, tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as directory:
+        with (
+            Hosts() as hosts,
+            tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as directory,
+        ):
             head = hosts.add("head")
-            hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")  # Ray derives its address from it.
-            env = sandbox.env | {"RAY_FAKE_CLUSTER": "1", "RAY_TMPDIR": directory, "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+            # Ray derives its address from it.
+            hosts.at(head, "ip", "route", "add", "default", "dev", "eth0")
+            env = sandbox.env | {
+                "RAY_FAKE_CLUSTER": "1",
+                "RAY_TMPDIR": directory,
+                "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+            }
             env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
             env |= {"RAY_health_check_period_ms": "500", "RAY_DEDUP_LOGS": "0"}
             # torch.distributed looks up host names, but this namespace reaches no name server.
@@ -72,13 +99,21 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
             (sandbox.directory / "steps").mkdir()
             flags = ["--num-cpus=0", "--disable-usage-stats", f"--object-store-memory={MEMORY}"]
             config = sandbox.script("ray.yaml", json.dumps(CONFIG))
-            up = command(RAY, "start", "--head", "--include-dashboard=false", f"--autoscaling-config={config}", *flags)
+            up = command(
+                RAY,
+                "start",
+                "--head",
+                "--include-dashboard=false",
+                f"--autoscaling-config={config}",
+                *flags,
+            )
             try:
                 assert up.wait() == 0, up.shown
                 yield command
             finally:
                 sandbox.clean()
-                for log in Path(directory).glob("ray/session_latest/logs/monitor.log"):  # Shown if the test fails.
+                # Shown if the test fails.
+                for log in Path(directory).glob("ray/session_latest/logs/monitor.log"):
                     print(log.read_text()[-3000:])
     except NoHosts as error:
         pytest.skip(str(error))
@@ -96,7 +131,11 @@ def raylet(notes: StepLog, worker: str) -> psutil.Process:
 
 def drain_machine(start: Start, machine: psutil.Process) -> None:
     (node,) = (word.partition("=")[2] for word in machine.cmdline() if word.startswith("--node_id"))
-    why = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=120"]
+    why = [
+        "--reason=DRAIN_NODE_REASON_PREEMPTION",
+        "--reason-message=test",
+        "--deadline-remaining-seconds=120",
+    ]
     assert start(RAY, "drain-node", f"--node-id={node}", *why).wait() == 0
 
 
@@ -114,7 +153,17 @@ def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandb
         assert wait_until_training_together(notes, 1) == {lost}
         wait_until_training_together(notes, 2)
         home = f"REKNIT_HOME={sandbox.home}/ray/t"
-        worlds = start("env", home, sys.executable, "-m", "reknit", "status", "--membership", "--history", "--json")
+        worlds = start(
+            "env",
+            home,
+            sys.executable,
+            "-m",
+            "reknit",
+            "status",
+            "--membership",
+            "--history",
+            "--json",
+        )
         assert worlds.wait() == 0, worlds.shown
         assert [w["planned"] for w in json.loads("".join(worlds.out))][-2:] == [True, True]
         kill_machine(raylet(notes, lost))
@@ -127,7 +176,9 @@ def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandb
     assert_matches_baseline(notes, sandbox.directory)
 
 
-def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, sandbox: Sandbox) -> None:
+def test_job_exits_with_the_driver_and_the_same_command_resumes(
+    start: Start, sandbox: Sandbox
+) -> None:
     sandbox.call("secure", "init")
     notes = StepLog(sandbox.directory / "steps")
     for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
@@ -146,7 +197,9 @@ def test_job_exits_with_the_driver_and_the_same_command_resumes(start: Start, sa
             print(driver.shown)
 
 
-def test_state_resumes_exactly_after_a_stop_a_drain_and_a_lost_node(start: Start, sandbox: Sandbox) -> None:
+def test_state_resumes_exactly_after_a_stop_a_drain_and_a_lost_node(
+    start: Start, sandbox: Sandbox
+) -> None:
     command = (sys.executable, PROGRAM, "--job=t", "--nnodes=2", "--", STATE_SCRIPT, "steps")
     notes, drivers = StepLog(sandbox.directory / "steps"), [start(*command)]
     try:

@@ -1,4 +1,7 @@
-"""Runs infra/slurm and the Slurm provider under a real Slurm. REKNIT_PREEMPTIONS sets the number of preemptions."""
+"""Runs infra/slurm and the Slurm provider under a real Slurm.
+
+REKNIT_PREEMPTIONS sets the number of preemptions.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,12 @@ import pytest
 
 from support.agents import until
 from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, wait_for_restart
-from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
+from support.runs.step_notes import (
+    SCRIPT,
+    StepLog,
+    assert_matches_baseline,
+    wait_until_training_together,
+)
 from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
 
@@ -32,7 +40,9 @@ def slurm() -> Iterator[Slurm]:
         yield made
 
 
-def script(slurm: Slurm, epochs: int, name: str = "steps", pace: float = 0.04) -> tuple[StepLog, list[object]]:
+def script(
+    slurm: Slurm, epochs: int, name: str = "steps", pace: float = 0.04
+) -> tuple[StepLog, list[object]]:
     (slurm.directory / name).mkdir()
     (slurm.directory / name).chmod(0o777)
     return StepLog(slurm.directory / name), ["--ring", "train.py", name, pace, epochs, -1]
@@ -63,20 +73,33 @@ def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Pa
     for turn in range(PREEMPTIONS):
         slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
         wait_until_training_together(notes, 2)
-        until(lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n, "the urgent job has completed", 120, 0.5)
+        until(
+            lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n,
+            "the urgent job has completed",
+            120,
+            0.5,
+        )
         wait_until_training_together(notes, 3)
     assert_only_graceful_changes(slurm)
     slurm("reknit", "stop", "--job=t")
     until(lambda: not slurm("squeue", "-h"), "an empty queue", 120, 0.5)
     slurm("reknit", "ledger", "verify", "--job=t")
     assert_matches_baseline(notes, tmp_path)
-    # Record how much longer the steps around each membership change took than a normal step on two nodes.
-    firsts = sorted({s.step: s for s in sorted(notes.read(), key=lambda s: -s.time)}.values(), key=lambda s: s.step)
+    # Record how much longer the steps around each membership change took than a normal step on two
+    # nodes.
+    firsts = sorted(
+        {s.step: s for s in sorted(notes.read(), key=lambda s: -s.time)}.values(),
+        key=lambda s: s.step,
+    )
     took = [(b.generation, b.time - a.time) for a, b in itertools.pairwise(firsts)]
     usual = statistics.median(seconds for generation, seconds in took if generation % 2 == 0)
     for at in range(2, len(took)):
         if took[at][0] != took[at - 1][0]:
-            record("Slurm preemption or return", max(s for _, s in took[at - 2 : at + 3]) - usual, step=usual)
+            record(
+                "Slurm preemption or return",
+                max(s for _, s in took[at - 2 : at + 3]) - usual,
+                step=usual,
+            )
 
 
 def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slurm) -> None:
@@ -94,10 +117,19 @@ def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slur
 
 @pytest.mark.parametrize("how", ["preempted", "requeued"])
 def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path, how: str) -> None:
-    notes, train = script(slurm, 20, pace=0.25)  # This leaves Slurm two minutes to interrupt the run.
-    job = slurm("sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train).strip()
+    # This leaves Slurm two minutes to interrupt the run.
+    notes, train = script(slurm, 20, pace=0.25)
+    job = slurm(
+        "sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train
+    ).strip()
     wait_until_training_together(notes, 3)
-    slurm(*(["sbatch", "-phigh", "--wrap=true"] if how == "preempted" else ["scontrol", "requeue", job]))
+    slurm(
+        *(
+            ["sbatch", "-phigh", "--wrap=true"]
+            if how == "preempted"
+            else ["scontrol", "requeue", job]
+        )
+    )
     until(lambda: slurm.states("t") == ["PENDING"], "the job is requeued", 120, 0.5)
     at, last = time.time(), max(s.step for s in notes.read())
     (slurm.directory / "steps" / "go").touch()
@@ -113,8 +145,13 @@ def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path
     [("-N3", FILES / "nodes.sbatch"), ("--array=1-3", FILES / "elastic.sbatch", "--nnodes=3")],
     ids=["all-nodes", "one-node"],
 )
-def test_state_resumes_exactly_when_nodes_are_preempted(slurm: Slurm, submission: tuple[object, ...]) -> None:
-    """A multi-node job is preempted as a whole, and needs a checkpoint. A job array keeps snapshots on two nodes."""
+def test_state_resumes_exactly_when_nodes_are_preempted(
+    slurm: Slurm, submission: tuple[object, ...]
+) -> None:
+    """A multi-node job is preempted as a whole, and needs a checkpoint.
+
+    A job array keeps snapshots on two nodes.
+    """
     steps = slurm.directory / "steps"
     steps.mkdir()
     if "--array=1-3" in submission:
@@ -149,7 +186,15 @@ def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, nodes: int) -> No
     notes = StepLog(steps)
     (slurm.directory / "unnamed.sbatch").write_text(UNNAMED)
     job = slurm(
-        "sbatch", "--parsable", "--requeue", "-Jt", f"-N{nodes}", "unnamed.sbatch", ADDRESS, STATE_SCRIPT, steps
+        "sbatch",
+        "--parsable",
+        "--requeue",
+        "-Jt",
+        f"-N{nodes}",
+        "unnamed.sbatch",
+        ADDRESS,
+        STATE_SCRIPT,
+        steps,
     )
     ranks = wait_until_training_together(notes, nodes)
     slurm("scontrol", "requeue", job.strip())
@@ -166,7 +211,12 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
         notes[user], train = script(slurm, 100_000, user)
         sbatch = ["sbatch", "-Jt", "-pshared", "-N2", "-wn[1-2]", FILES / "nodes.sbatch", *train]
         slurm(
-            "setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *sbatch, HOME=f"{slurm.directory}/{user}"
+            "setpriv",
+            f"--reuid={user}",
+            f"--regid={user}",
+            "--clear-groups",
+            *sbatch,
+            HOME=f"{slurm.directory}/{user}",
         )
     for own in notes.values():
         wait_until_training_together(own, 2)
@@ -187,9 +237,19 @@ print(*asyncio.run(create_provider(sys.argv[1]).provide(wanted)))
 
 def test_provider_counts_pending_jobs_and_cancels_them_first(slurm: Slurm) -> None:
     def provide(nodes: int, *present: str, options: str = "--hold") -> list[str]:
-        return slurm(sys.executable, "-c", PROVIDE, f"slurm:{options} {FILES}/elastic.sbatch", nodes, *present).split()
+        return slurm(
+            sys.executable,
+            "-c",
+            PROVIDE,
+            f"slurm:{options} {FILES}/elastic.sbatch",
+            nodes,
+            *present,
+        ).split()
 
-    present = [f"slurm-{slurm('sbatch', '--parsable', '-Jt', '--wrap=sleep 600').strip()}-0" for _ in range(2)]
+    present = [
+        f"slurm-{slurm('sbatch', '--parsable', '-Jt', '--wrap=sleep 600').strip()}-0"
+        for _ in range(2)
+    ]
     slurm("sbatch", "-Jt", "--hold", "--array=1-2", "--wrap=true")
     until(lambda: slurm.states("t").count("RUNNING") == 2, "two jobs are running")
     for nodes, waiting in ((6, 3), (6, 3), (4, 1)):
@@ -204,18 +264,22 @@ def test_provider_counts_pending_jobs_and_cancels_them_first(slurm: Slurm) -> No
 def test_autoscaler_requests_a_node_from_slurm(slurm: Slurm) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS, REKNIT_PROVIDER=f"slurm:-plow {FILES}/elastic.sbatch")
-    flags = ["--nnodes=1:2", "--autoscale=act,efficiency=0.3", f"--threads={os.cpu_count()}"]  # One worker per node.
+    # One worker per node.
+    flags = ["--nnodes=1:2", "--autoscale=act,efficiency=0.3", f"--threads={os.cpu_count()}"]
     (slurm.directory / "train.py").write_text(SCRIPT.replace("torch.set_num_threads(1)", ""))
     slurm("sbatch", "-Jt", FILES / "elastic.sbatch", *flags, *train)
     wait_until_training_together(notes, 1)
     assert wait_until_training_together(notes, 2, 240) == {"slurm-1-0-0", "slurm-2-0-0"}
     assert len(events(slurm, "monitor.nodes")) == 1
-    slurm("reknit", "drain", "--job=t", "slurm-2-0")  # The monitor releases a surplus node in the same way.
+    # The monitor releases a surplus node in the same way.
+    slurm("reknit", "drain", "--job=t", "slurm-2-0")
     until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "the node is released", 120, 0.5)
 
 
 def test_job_is_requeued_a_bounded_number_of_times_when_a_node_is_missing(slurm: Slurm) -> None:
     flags = ("--nnodes=3", "--rdzv-conf=join_timeout=10", "--no-python", "true")
-    job = slurm("sbatch", "--parsable", "-Jt", "-N1", FILES / "nodes.sbatch", *flags, MAX_REQUEUES="1").strip()
+    job = slurm(
+        "sbatch", "--parsable", "-Jt", "-N1", FILES / "nodes.sbatch", *flags, MAX_REQUEUES="1"
+    ).strip()
     until(lambda: slurm.states("t") == ["FAILED"], "the job has given up", 240, 0.5)
     assert {"Restarts=1", "ExitCode=69:0"} <= set(slurm("scontrol", "show", "job", job).split())

@@ -1,7 +1,8 @@
 """Alerts of a real job whose workers are slowed down, blocked and killed. The tests share the job.
 
-The cases are false or missing alarms that were reported for other trainers: flagos-ai/FlagScale#1267,
-intelligent-machine-learning/dlrover#1749, horovod/horovod#867, PrimeIntellect-ai/prime-rl#2142.
+The cases are false or missing alarms that were reported for other trainers:
+flagos-ai/FlagScale#1267, intelligent-machine-learning/dlrover#1749, horovod/horovod#867,
+PrimeIntellect-ai/prime-rl#2142.
 """
 
 from __future__ import annotations
@@ -25,7 +26,13 @@ from support.timeouts import TIMEOUT
 
 STUCK_AFTER = 12
 SAVE_EVERY = 8
-FAILURE_ALERTS = {"worker-lost", "worker-stuck", "heartbeats-missed", "no-progress", "checkpoint-overdue"}
+FAILURE_ALERTS = {
+    "worker-lost",
+    "worker-stuck",
+    "heartbeats-missed",
+    "no-progress",
+    "checkpoint-overdue",
+}
 SCRIPT = """
 import ctypes, pathlib, sys, time, torch, reknit
 from torch.utils.data import TensorDataset
@@ -71,7 +78,14 @@ class Run:
         self.directory = sandbox.directory
         os.mkfifo(self.directory / "empty-pipe")
         script = sandbox.script("train.py", SCRIPT)
-        flags = ("--nproc-per-node", "3", "--node", "n", "--checkpoint-every-seconds", str(SAVE_EVERY))
+        flags = (
+            "--nproc-per-node",
+            "3",
+            "--node",
+            "n",
+            "--checkpoint-every-seconds",
+            str(SAVE_EVERY),
+        )
         limit = ("--stuck-after", str(STUCK_AFTER))
         self.command = sandbox.start(
             "run", "--ring", "--job", "reports", *flags, *limit, str(script), str(sandbox.directory)
@@ -87,12 +101,16 @@ class Run:
         self.wait_for_steps()
 
     def _receive(self, received: Received) -> None:
-        self.status = apply_event(self.status, received.event, time.monotonic(), received.time, received.seq)
+        self.status = apply_event(
+            self.status, received.event, time.monotonic(), received.time, received.seq
+        )
         if isinstance(received.event, Alert):
             self.alerts.append(received.event)
 
     def raised(self, alert: str, since: int = 0) -> list[str]:
-        """Return the subjects for which this alert was raised, skipping the first ``since`` alert events."""
+        """Return the subjects for which this alert was raised, skipping the first ``since`` alert
+        events.
+        """
         return [a.subject for a in self.alerts[since:] if (a.alert, a.state) == (alert, "raised")]
 
     def pids(self) -> dict[str, int]:
@@ -104,7 +122,11 @@ class Run:
 
     def wait_until_healthy(self) -> None:
         """Wait until all workers are members and no alert reports a failure."""
-        until(lambda: len(self.pids()) == 3 and not self.active() & FAILURE_ALERTS, "a healthy job", TIMEOUT)
+        until(
+            lambda: len(self.pids()) == 3 and not self.active() & FAILURE_ALERTS,
+            "a healthy job",
+            TIMEOUT,
+        )
 
     def active(self) -> set[str]:
         return {alert.alert for alert in sort_by_severity(self.status.alerts)}
@@ -151,7 +173,8 @@ def test_death_during_a_save_raises_one_alert(run: Run) -> None:
     os.kill(run.pids()["n-2"], signal.SIGKILL)
     until(lambda: run.raised("worker-lost", before), "the death", TIMEOUT)
     run.wait_until_healthy()
-    for _ in range(3):  # This takes longer than STUCK_AFTER, so a save that never ends would be reported.
+    # This takes longer than STUCK_AFTER, so a save that never ends would be reported.
+    for _ in range(3):
         saved = run.status.saving.step
         until(lambda saved=saved: run.status.saving.step > saved, "the next checkpoint", TIMEOUT)
     assert run.raised("worker-lost", before) == ["n-2"]

@@ -1,4 +1,6 @@
-"""The dashboard in a browser: while a worker of a real job is killed, and from the event log after the job."""
+"""The dashboard in a browser: while a worker of a real job is killed, and from the event log after
+the job.
+"""
 
 from __future__ import annotations
 
@@ -57,16 +59,21 @@ import(new URL("elements.js", document.querySelector("script[type=module]").src)
   arguments[0](button("1") === button("2") && element.tBodies[0].textContent === "2");
 });
 """
-# The horizontal position of each timeline marker, or null for a marker that stands for several membership changes.
+# The horizontal position of each timeline marker, or null for a marker that stands for several
+# membership changes.
 MARKER_POSITIONS = """
 return [...document.querySelectorAll("#marks button")].map(e => e.dataset.count ? null : e.offsetLeft);
 """
 
 
 @needs_chromium
-def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandbox: Sandbox) -> None:
+def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
+    sandbox: Sandbox,
+) -> None:
     script = sandbox.script("train.py", SCRIPT)
-    run = sandbox.start("run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script))
+    run = sandbox.start(
+        "run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script)
+    )
     run.until("http://", 120.0)
     address = re.search(r"(http://\S+)#token=", run.shown)
     assert address is not None
@@ -79,16 +86,23 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         assert token not in driver.current_url
         page.shows("#metrics", "mean_error")
         until(
-            lambda: driver.execute_script("return performance.getEntriesByName('reknit update').length") > 20,
+            lambda: (
+                driver.execute_script("return performance.getEntriesByName('reknit update').length")
+                > 20
+            ),
             "updates",
             120.0,
             every=0.2,
         )
 
-        assert driver.execute_async_script(BUTTON_STAYS), "replacing a button would lose a click on it"
+        assert driver.execute_async_script(BUTTON_STAYS), (
+            "replacing a button would lose a click on it"
+        )
 
         # A failure appears in the timeline, and a click opens its details.
-        victim = next(w for w in sandbox.json("status", "--job", "seen")["workers"] if w["state"] == "active")
+        victim = next(
+            w for w in sandbox.json("status", "--job", "seen")["workers"] if w["state"] == "active"
+        )
         os.kill(victim["pid"], signal.SIGKILL)
         page.click("#marks [data-kind=lost]")
         page.shows("#change", victim["worker"])
@@ -99,8 +113,12 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         assert "generation" in page.text("#ring")
         save_screenshot(driver, "page")
         driver.find_element(By.TAG_NAME, "body").send_keys(Keys.ESCAPE)
-        until(lambda: not driver.find_element(By.ID, "change").is_displayed(), "the details to close")
-        assert driver.execute_script("return document.activeElement.dataset.act") == "change", "focus is restored"
+        until(
+            lambda: not driver.find_element(By.ID, "change").is_displayed(), "the details to close"
+        )
+        assert driver.execute_script("return document.activeElement.dataset.act") == "change", (
+            "focus is restored"
+        )
 
         # These actions need the token: reading a worker's output, saving, and stopping.
         page.click("#workers button[data-act=output]")
@@ -116,7 +134,10 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         page.click("#marks [data-kind=lost]")
         page.shows("#change", "commit")
         size(driver, 390, 844)
-        until(lambda: driver.execute_script("return document.body.scrollWidth <= 390"), "the charts to shrink")
+        until(
+            lambda: driver.execute_script("return document.body.scrollWidth <= 390"),
+            "the charts to shrink",
+        )
         assert driver.execute_script(OVERFLOWING) == []
         save_screenshot(driver, "page-phone")
         assert errors(driver) == []  # After the stop, failed requests are expected.
@@ -124,7 +145,8 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         page.click("#dialog button.main")
         assert run.wait() == 143, run.shown
 
-        # The job and its broker have exited. `reknit dashboard` serves the dashboard from the event log.
+        # The job and its broker have exited. `reknit dashboard` serves the dashboard from the event
+        # log.
         assert "reknit dashboard --job seen" in run.shown
         again = sandbox.start("dashboard", "--job", "seen")
         again.until("http://")
@@ -139,6 +161,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(sandb
         positions = driver.execute_script(MARKER_POSITIONS)
         assert None not in positions
         assert max(positions) - min(positions) > 100, "the markers are spread along the timeline"
-        assert sandbox.json("status", "--job", "seen")["outcome"] == "stopped"  # It does not lock the store.
+        # It does not lock the store.
+        assert sandbox.json("status", "--job", "seen")["outcome"] == "stopped"
         again.signal(signal.SIGINT)
         assert again.wait() == 0

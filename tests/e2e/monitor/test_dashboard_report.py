@@ -1,4 +1,7 @@
-"""The dashboard of a job in restart mode, in a browser. `make screenshot` takes the README's image from these tests."""
+"""The dashboard of a job in restart mode, in a browser.
+
+`make screenshot` takes the README's image from these tests.
+"""
 
 from __future__ import annotations
 
@@ -56,11 +59,19 @@ for step in state.loop(range(100_000)):
 
 
 def capture(driver: webdriver.Chrome, width: int, name: str, last: str = "footer") -> None:
-    """Check that the page fits a screen width, and save a screenshot that ends with the element `last`."""
+    """Check that the page fits a screen width, and save a screenshot that ends with the element
+    `last`.
+    """
     size(driver, width, 800)
-    until(lambda: driver.execute_script(f"return document.body.scrollWidth <= {width}"), "the charts to shrink")
+    until(
+        lambda: driver.execute_script(f"return document.body.scrollWidth <= {width}"),
+        "the charts to shrink",
+    )
     assert driver.execute_script(OVERFLOWING) == []
-    bottom = "return Math.ceil(document.querySelector(arguments[0]).getBoundingClientRect().bottom + scrollY)"
+    bottom = (
+        "return Math.ceil(document.querySelector(arguments[0]).getBoundingClientRect().bottom + "
+        "scrollY)"
+    )
     size(driver, width, driver.execute_script(bottom, last))
     save_screenshot(driver, name)
 
@@ -70,7 +81,9 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
     sandbox.script("train.py", SCRIPT)
     flags = ("--job=example", "--node=node-1", "--nproc-per-node=2")
     run = sandbox.start("run", *flags, "train.py", env=sandbox.env | WITH_TORCH)
-    address = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1)
+    address = until(
+        lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1
+    )
     with chromium() as driver:
         page = Page(driver)
         driver.get(address[0])
@@ -83,7 +96,12 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
         page.shows("#incidents td", "verified")
         run.until("step 500 done")
         sandbox.open("kill-0")
-        until(lambda: page.text("#incidents td").count("verified") == 2, "the second resume", TIMEOUT, 0.2)
+        until(
+            lambda: page.text("#incidents td").count("verified") == 2,
+            "the second resume",
+            TIMEOUT,
+            0.2,
+        )
         run.until("step 800 done")
         page.shows("#failing-nodes td", "node-1 2 ")
         assert "unknown" not in page.text("#stats, #report")
@@ -104,8 +122,14 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
         page.shows("#state", "stopped")
         page.shows("#goodput", f"{report['goodput']:.1%}")
         assert page.text("#phases dt") == " ".join(phase["label"] for phase in report["phases"])
-        assert page.text("#phases small").split() == [f"{phase['share']:.1%}" for phase in report["phases"]]
-        assert [incident["kind"] for incident in report["incidents"]] == ["failure", "failure", "stop"]
+        assert page.text("#phases small").split() == [
+            f"{phase['share']:.1%}" for phase in report["phases"]
+        ]
+        assert [incident["kind"] for incident in report["incidents"]] == [
+            "failure",
+            "failure",
+            "stop",
+        ]
         for row, incident in zip((3, 2), report["incidents"], strict=False):
             cells = page.text(f"#incidents tr:nth-child({row}) td")
             assert f"node-1 {incident['cause']} " in cells
@@ -123,7 +147,9 @@ def test_values_are_unknown_when_the_script_has_no_state(sandbox: Sandbox) -> No
     job.ranks(0, 1)
     job.command(0, "raise ValueError('<b>bad</b> batch')")
     job.ranks(1, 1)
-    address = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1)
+    address = until(
+        lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1
+    )
     with chromium() as driver:
         page = Page(driver)
         driver.get(address[0])

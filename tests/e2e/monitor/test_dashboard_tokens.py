@@ -1,4 +1,6 @@
-"""What the dashboard of a real job reveals without a token, with the token in the log, and with the access token."""
+"""What the dashboard of a real job reveals without a token, with the token in the log, and with the
+access token.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,22 @@ SECRET = "hunter2"
 
 
 def assert_closed(url: str) -> None:
-    for path, code in {"/stream": 401, "/report": 401, "/": 200, "/metrics": 200, "/livez": 200}.items():
+    for path, code in {
+        "/stream": 401,
+        "/report": 401,
+        "/": 200,
+        "/metrics": 200,
+        "/livez": 200,
+    }.items():
         response = httpx.get(urljoin(url, path), timeout=TIMEOUT, trust_env=False)
         assert response.status_code == code, path
         assert SECRET not in response.text
 
 
 @needs_chromium
-def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(sandbox: Sandbox) -> None:
+def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
+    sandbox: Sandbox,
+) -> None:
     command = ("run", "--job=t", str(sandbox.script("train.py", SCRIPT)), SECRET)
     run = sandbox.start(*command)
     url = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's URL", TIMEOUT, 0.1)[0]

@@ -1,4 +1,6 @@
-"""The step and the metrics of running jobs, in the status, in Prometheus and in the dashboard's charts."""
+"""The step and the metrics of running jobs, in the status, in Prometheus and in the dashboard's
+charts.
+"""
 
 from __future__ import annotations
 
@@ -51,16 +53,26 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
 """
 
 
-def start(sandbox: Sandbox, script: str, *arguments: str, ring: bool = False) -> tuple[Command, str]:
+def start(
+    sandbox: Sandbox, script: str, *arguments: str, ring: bool = False
+) -> tuple[Command, str]:
     """Start a job, and return its launcher and the URL of its monitor."""
     flags = ["--job=t", "--nproc-per-node=2", *["--ring"] * ring]
     run = sandbox.start(
-        "run", *flags, str(sandbox.script("train.py", script)), *arguments, env=sandbox.env | WITH_TORCH
+        "run",
+        *flags,
+        str(sandbox.script("train.py", script)),
+        *arguments,
+        env=sandbox.env | WITH_TORCH,
     )
-    return run, until(lambda: re.search(r"http://[^/\s]+/", run.shown), "the dashboard's address", TIMEOUT, 0.1)[0]
+    return run, until(
+        lambda: re.search(r"http://[^/\s]+/", run.shown), "the dashboard's address", TIMEOUT, 0.1
+    )[0]
 
 
-def progress_when(sandbox: Sandbox, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+def progress_when(
+    sandbox: Sandbox, condition: Callable[[dict[str, Any]], object]
+) -> dict[str, Any]:
     def read() -> dict[str, Any] | None:
         progress = sandbox.json("status", "--job=t")["progress"]
         return progress if condition(progress) else None
@@ -69,11 +81,17 @@ def progress_when(sandbox: Sandbox, condition: Callable[[dict[str, Any]], object
 
 
 def scrape(url: str, until_present: str) -> dict[str, float]:
-    """Return the Prometheus samples by name, followed by the name of the script's metric if there is one."""
+    """Return the Prometheus samples by name, followed by the name of the script's metric if there
+    is one.
+    """
 
     def read() -> dict[str, float] | None:
         families = text_string_to_metric_families(httpx.get(f"{url}metrics").text)
-        samples = {f"{s.name} {s.labels.get('metric', '')}".strip(): s.value for f in families for s in f.samples}
+        samples = {
+            f"{s.name} {s.labels.get('metric', '')}".strip(): s.value
+            for f in families
+            for s in f.samples
+        }
         return samples if until_present in samples else None
 
     return until(read, until_present, TIMEOUT, 0.2)
@@ -84,7 +102,9 @@ def stop(sandbox: Sandbox, run: Command) -> None:
     run.wait()
 
 
-def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandbox, tmp_path: Path) -> None:
+def test_job_with_state_shows_its_progress_without_storing_events(
+    sandbox: Sandbox, tmp_path: Path
+) -> None:
     all_ranks_log = tmp_path / "all-ranks-log"
     run, url = start(sandbox, SCRIPT, "state", str(all_ranks_log))
     # The ranks report independently, so rank 0 takes precedence only after its first report.
@@ -96,17 +116,24 @@ def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandb
     assert 0 < first["snapshot_step"] <= first["committed"]
     assert [first[name] for name in ("steps", "epoch", "samples", "rate")] == [None] * 4
     text = sandbox.call("status", "--job=t").shown
-    assert re.search(r"steps +\d+  loss 0.5  [\d.]+ m?s per step\nmetrics +last_stage 7  position \d+", text), text
+    assert re.search(
+        r"steps +\d+  loss 0.5  [\d.]+ m?s per step\nmetrics +last_stage 7  position \d+", text
+    ), text
     assert re.search(r"snapshot step \d+: in memory", text), text
 
     samples = scrape(url, "reknit_step_time_seconds")
     assert (samples["reknit_loss"], samples["reknit_script_metric last_stage"]) == (0.5, 7)
     assert samples["reknit_step"] >= samples["reknit_snapshot_step"] > 0
-    assert not samples.keys() & {"reknit_planned_steps", "reknit_samples_total", "reknit_worker_slots"}
+    assert not samples.keys() & {
+        "reknit_planned_steps",
+        "reknit_samples_total",
+        "reknit_worker_slots",
+    }
 
     def stored_events() -> list[str]:
         lines = sandbox.call("events", "--job=t", "--json").out
-        return [line for line in lines if "monitor.alert" not in line]  # A busy machine can cause alerts.
+        # A busy machine can cause alerts.
+        return [line for line in lines if "monitor.alert" not in line]
 
     before = stored_events()
     step = progress_when(sandbox, bool)["committed"]
@@ -114,13 +141,19 @@ def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandb
     assert len(stored_events()) == len(before) > 0
 
     token = re.findall(r"#token=(\S+)", run.shown)[0]
-    charts = httpx.get(f"{url}charts", params={"job": "t"}, headers={"Authorization": f"Bearer {token}"}).json()
+    charts = httpx.get(
+        f"{url}charts", params={"job": "t"}, headers={"Authorization": f"Bearer {token}"}
+    ).json()
     assert set(charts["loss"]["mean"]) == {0.5}
     assert charts["logged"]["position"]["mean"] == charts["logged"]["position"]["step"]
     assert len(charts["step_seconds"]["mean"]) > 1
     stop(sandbox, run)
     ended = progress_when(sandbox, bool)
-    assert ended["committed"] == sandbox.json("checkpoints", "ls", "--job=t")[0]["step"] >= later["committed"]
+    assert (
+        ended["committed"]
+        == sandbox.json("checkpoints", "ls", "--job=t")[0]["step"]
+        >= later["committed"]
+    )
     assert (ended["step_seconds"], ended["snapshot_step"]) == (None, None)
 
 
@@ -128,8 +161,13 @@ def test_job_with_state_shows_its_progress_without_storing_events(sandbox: Sandb
 def test_unchanged_script_shows_the_rate_of_collectives(sandbox: Sandbox) -> None:
     run, url = start(sandbox, SCRIPT, "unchanged")
     progress = progress_when(sandbox, lambda p: p["collective_rate"])
-    assert {name for name, value in progress.items() if value is not None} == {"collective_rate", "metrics"}
-    assert re.search(r"steps +unknown  [\d.]+ collectives/s", sandbox.call("status", "--job=t").shown)
+    assert {name for name, value in progress.items() if value is not None} == {
+        "collective_rate",
+        "metrics",
+    }
+    assert re.search(
+        r"steps +unknown  [\d.]+ collectives/s", sandbox.call("status", "--job=t").shown
+    )
     assert not scrape(url, "reknit_collectives_per_second").keys() & {"reknit_step", "reknit_loss"}
     run.until(" collectives/s", 60 + TIMEOUT)
     assert progress_when(sandbox, bool)["collective_rate"] < 110, "each step sleeps for 10 ms"

@@ -1,4 +1,7 @@
-"""`reknit report` for real jobs. The reference is the lost time according to the script's own timestamps."""
+"""`reknit report` for real jobs.
+
+The reference is the lost time according to the script's own timestamps.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +30,40 @@ def records(sandbox: Sandbox) -> list[dict[str, Any]]:
 
 
 def train(sandbox: Sandbox, launcher: Command, size: int, without: int = 0) -> list[int]:
-    """Wait for 35 new steps of `size` processes other than `without`, and return their process IDs."""
+    """Wait for 35 new steps of `size` processes other than `without`, and return their process
+    IDs.
+    """
     before = max((record["step"] for record in records(sandbox)), default=0)
 
     def pids() -> list[int] | None:
         assert launcher.process.poll() is None, launcher.shown
-        new = [record for record in records(sandbox) if record["step"] > before and record["size"] == size]
+        new = [
+            record
+            for record in records(sandbox)
+            if record["step"] > before and record["size"] == size
+        ]
         latest = {record["pid"] for record in new[-35 * size :]}
-        return sorted(latest) if len(new) >= 35 * size and len(latest) == size and without not in latest else None
+        return (
+            sorted(latest)
+            if len(new) >= 35 * size and len(latest) == size and without not in latest
+            else None
+        )
 
     return until(pids, f"steps of {size} processes", TIMEOUT, 0.1)
 
 
 def lost_seconds(logged: list[dict[str, Any]]) -> float:
-    """Return the time between the first and the last step that was not needed for steps of normal duration."""
+    """Return the time between the first and the last step that was not needed for steps of normal
+    duration.
+    """
     ends: dict[int, float] = {}
     for record in logged:
         ends.setdefault(record["step"], record["time"])
     intervals = [ends[step + 1] - ends[step] for step in range(max(ends))]
     usual = 3 * statistics.median(intervals)
-    return sum(intervals) - len(intervals) * statistics.mean(one for one in intervals if one < usual)
+    return sum(intervals) - len(intervals) * statistics.mean(
+        one for one in intervals if one < usual
+    )
 
 
 def recovery_traces(sandbox: Sandbox) -> dict[str, list[dict[str, Any]]]:
@@ -60,11 +77,18 @@ def recovery_traces(sandbox: Sandbox) -> dict[str, list[dict[str, Any]]]:
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mode: str) -> None:
     def start(node: str) -> Command:
-        flags = [f"--job={JOB}", "--nnodes=1:2", f"--node={node}", "--stuck-after=6", *["--ring"] * (mode == "ring")]
+        flags = [
+            f"--job={JOB}",
+            "--nnodes=1:2",
+            f"--node={node}",
+            "--stuck-after=6",
+            *["--ring"] * (mode == "ring"),
+        ]
         return sandbox.start("run", *flags, str(SCRIPT), mode, env=sandbox.env | WITH_TORCH)
 
     first = start("a")
-    train(sandbox, first, 1)  # The script's timestamps cannot show an incident before the first step.
+    # The script's timestamps cannot show an incident before the first step.
+    train(sandbox, first, 1)
     second = start("b")
     pids = train(sandbox, first, 2)
     for _ in range(2):
@@ -88,11 +112,21 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
     reference = lost_seconds(records(sandbox))
     incidents = [incident for incident in report["incidents"] if incident["kind"] != "stop"]
     lost = sum(incident["seconds"] for incident in incidents)
-    print(f"{text}\nlost: {lost:.2f} s according to the report, {reference:.2f} s according to the script")
+    print(
+        f"{text}\nlost: {lost:.2f} s according to the report, {reference:.2f} s according to the "
+        "script"
+    )
     assert lost == pytest.approx(reference, rel=0.1)
-    assert sum(phase["seconds"] for phase in report["phases"]) == pytest.approx(report["wall_seconds"])
+    assert sum(phase["seconds"] for phase in report["phases"]) == pytest.approx(
+        report["wall_seconds"]
+    )
     kinds = [incident["kind"] for incident in incidents]
-    assert [kind for kind in kinds if kind != "resize"] == ["failure", "failure", "hang", "preemption"]
+    assert [kind for kind in kinds if kind != "resize"] == [
+        "failure",
+        "failure",
+        "hang",
+        "preemption",
+    ]
     assert (kinds[-2], incidents[-2]["node"]) == ("resize", "b")
     assert sum(node["failures"] for node in report["nodes"]) == 3
     assert running["ended"] is None
@@ -102,16 +136,29 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
         logged = [record["step"] for record in records(sandbox)]
         repeated = sum(a - b + 1 for a, b in itertools.pairwise(logged) if b < a)
         # A rank may be killed between logging a step and completing it.
-        assert sum(incident["repeated_steps"] for incident in incidents) == pytest.approx(repeated, abs=3)
-        assert all(incident["resume"] == "verified" for incident in incidents if incident["repeated_steps"])
+        assert sum(incident["repeated_steps"] for incident in incidents) == pytest.approx(
+            repeated, abs=3
+        )
+        assert all(
+            incident["resume"] == "verified" for incident in incidents if incident["repeated_steps"]
+        )
         traces = recovery_traces(sandbox)
         for incident in incidents:
-            root, *phases = sorted(traces.pop(incident["trace"]), key=lambda span: (span["start"], -span["end"]))
+            root, *phases = sorted(
+                traces.pop(incident["trace"]), key=lambda span: (span["start"], -span["end"])
+            )
             assert root["name"] == "recovery"
             assert {span["name"] for span in phases} >= {
-                f"recovery.{phase['phase']}" for phase in incident["phases"] if phase["seconds"] > 0.1
+                f"recovery.{phase['phase']}"
+                for phase in incident["phases"]
+                if phase["seconds"] > 0.1
             }
-        assert not [span for spans in traces.values() for span in spans if span["name"].startswith("worker.")]
+        assert not [
+            span
+            for spans in traces.values()
+            for span in spans
+            if span["name"].startswith("worker.")
+        ]
 
 
 def test_report_of_a_script_without_state_gives_an_upper_bound(sandbox: Sandbox) -> None:
@@ -122,7 +169,12 @@ def test_report_of_a_script_without_state_gives_an_upper_bound(sandbox: Sandbox)
     job.finish(launcher)
     report = sandbox.json("report")
     assert report["goodput_is_upper_bound"]
-    assert {phase["phase"] for phase in report["phases"] if phase["seconds"] is None} >= {"repeated_steps", "saving"}
-    assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [("failure", None)]
+    assert {phase["phase"] for phase in report["phases"] if phase["seconds"] is None} >= {
+        "repeated_steps",
+        "saving",
+    }
+    assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [
+        ("failure", None)
+    ]
     assert "reknit.State" in report["advice"][0]
     assert "goodput: at most" in launcher.err[-1]

@@ -1,4 +1,7 @@
-"""Generated training scripts that contain every valid pair of choices. Set SCRIPT_SEED to try other scripts."""
+"""Generated training scripts that contain every valid pair of choices.
+
+Set SCRIPT_SEED to try other scripts.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,21 @@ SAMPLE = [
 
 
 @pytest.fixture(scope="module")
-def references(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    selected = [item.callspec.params["case"] for item in request.session.items if item.path == request.path]
+def references(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> dict[str, Outcome]:
+    selected = [
+        item.callspec.params["case"] for item in request.session.items if item.path == request.path
+    ]
     return run_references(tmp_path_factory.mktemp("torchrun"), selected)
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(case, id=case.name, marks=() if case in SAMPLE else pytest.mark.slow) for case in CASES]
+    "case",
+    [
+        pytest.param(case, id=case.name, marks=() if case in SAMPLE else pytest.mark.slow)
+        for case in CASES
+    ],
 )
 def test_interrupted_script_gives_result_of_torchrun(
     sandbox: Sandbox, references: dict[str, Outcome], case: Case

@@ -18,9 +18,13 @@ def of_kind(rows: list[Json], kind: str) -> list[Json]:
 
 def test_lease_processes_every_item_when_a_worker_is_killed(sandbox: Sandbox) -> None:
     (sandbox.directory / "done").mkdir()
-    sandbox.call("run", "--ring", "--nproc-per-node", "2", LEASE_SCRIPT, env=sandbox.env | WITHOUT_TORCH)
+    sandbox.call(
+        "run", "--ring", "--nproc-per-node", "2", LEASE_SCRIPT, env=sandbox.env | WITHOUT_TORCH
+    )
     victim = int((sandbox.directory / "killed").read_text())
-    exit_codes = {event["pid"]: event["code"] for event in of_kind(sandbox.json("events"), "worker.exited")}
+    exit_codes = {
+        event["pid"]: event["code"] for event in of_kind(sandbox.json("events"), "worker.exited")
+    }
     assert exit_codes[victim] == -signal.SIGKILL
     assert {int(file.stem) for file in (sandbox.directory / "done").iterdir()} == set(range(20))
     (lease,) = sandbox.json("shards", "ls")

@@ -1,6 +1,7 @@
 """Ring mode survives failures of nodes, services and the broker.
 
-All tests share one job on the control plane of ``reknit up``. Node ``a`` has two workers and node ``b`` has one.
+All tests share one job on the control plane of ``reknit up``. Node ``a`` has two workers and node
+``b`` has one.
 """
 
 from __future__ import annotations
@@ -20,14 +21,17 @@ WORKERS = {"a": 2, "b": 1}
 
 def start_node(job: RingJob, node: str) -> None:
     checkpoints = ("--checkpoint-dir", "checkpoints", "--checkpoint-every-steps", "10")
-    job.start_node(node, "--ring", "--nnodes", "1:2", "--nproc-per-node", str(WORKERS[node]), *checkpoints)
+    job.start_node(
+        node, "--ring", "--nnodes", "1:2", "--nproc-per-node", str(WORKERS[node]), *checkpoints
+    )
 
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
     with ring_job(tmp_path_factory.mktemp("nodes")) as job:
         job.sandbox.call("up")
-        # The first launcher submits the job, and its --nproc-per-node determines the maximum number of workers.
+        # The first launcher submits the job, and its --nproc-per-node determines the maximum number
+        # of workers.
         start_node(job, "a")
         job.wait(lambda: job.sandbox.pids("reknit.worker.agent"), "the first agent")
         start_node(job, "b")
@@ -48,7 +52,9 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
 def test_training_continues_when_a_service_is_down(
     job: RingJob, service: str, victim_index: int, event: str, fields: dict
 ) -> None:
-    """The service is frozen first, because its supervisor would restart a killed service immediately."""
+    """The service is frozen first, because its supervisor would restart a killed service
+    immediately.
+    """
     workers = job.wait_for_ring(3)
     since = job.mark()
     instances = set(job.sandbox.pids(f"reknit.services.{service}"))
@@ -57,9 +63,13 @@ def test_training_continues_when_a_service_is_down(
         os.kill(pid, signal.SIGSTOP)
     job.wait_for_steps(workers)
     kill(*instances)
-    job.wait(lambda: set(job.sandbox.pids(f"reknit.services.{service}")) - instances, f"a new {service} service")
+    job.wait(
+        lambda: set(job.sandbox.pids(f"reknit.services.{service}")) - instances,
+        f"a new {service} service",
+    )
 
-    # The loss of a worker gives the new instance something to decide, for as long as the replacement is paused.
+    # The loss of a worker gives the new instance something to decide, for as long as the
+    # replacement is paused.
     victim = workers[victim_index]
     survivors = [worker for worker in workers if worker != victim]
     restarted = job.mark()
@@ -69,7 +79,9 @@ def test_training_continues_when_a_service_is_down(
     job.assert_nothing_lost(since, survivors)
 
 
-def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_dies(job: RingJob) -> None:
+def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_dies(
+    job: RingJob,
+) -> None:
     victim, *survivors = job.wait_for_ring(3)
     since = job.mark()
     job.stop_following()
@@ -110,7 +122,9 @@ def test_other_node_continues_when_a_node_is_killed_and_the_node_rejoins(job: Ri
     with job.paused(victim):
         job.kill_node(victim.node)
     assert job.wait_for_ring(2) == survivors
-    job.wait_for_event("monitor.alert", since, alert=WORKER_LOST_ALERT, subject=victim.name, state="raised")
+    job.wait_for_event(
+        "monitor.alert", since, alert=WORKER_LOST_ALERT, subject=victim.name, state="raised"
+    )
     start_node(job, victim.node)
     assert [worker.node for worker in job.wait_for_ring(3)] == ["a", "a", "b"]
     job.assert_nothing_lost(since, survivors)

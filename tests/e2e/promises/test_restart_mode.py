@@ -1,4 +1,7 @@
-"""Restart mode gives the results of torchrun. The reference is a torchrun job without `State` or failures."""
+"""Restart mode gives the results of torchrun.
+
+The reference is a torchrun job without `State` or failures.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,14 @@ def results(directory: Path) -> list[Json]:
 
 
 def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", script]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        f"--nproc-per-node={ranks}",
+        script,
+    ]
     env = Sandbox(directory).env | {"OMP_NUM_THREADS": "1", "WITHOUT_STATE": "1"}
     subprocess.run(command, cwd=directory, env=env, check=True, timeout=TIMEOUT)
     assert len(results(directory)) == ranks
@@ -37,7 +47,9 @@ def run_with_kill(sandbox: Sandbox, script: str, ranks: int, kill_at: int) -> li
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
     sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env)
     events = [row["event"] for row in sandbox.json("events", "--area", "worker")]
-    assert -signal.SIGKILL in [event["code"] for event in events if event["kind"] == "worker.exited"]
+    assert -signal.SIGKILL in [
+        event["code"] for event in events if event["kind"] == "worker.exited"
+    ]
     sandbox.assert_no_processes()
     return results(sandbox.directory)
 
@@ -50,7 +62,10 @@ def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> list[Json]:
 def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed(
     sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
-    """An epoch has 10 steps. The kill is in the second of three epochs, so the second attempt trains for two."""
+    """An epoch has 10 steps.
+
+    The kill is in the second of three epochs, so the second attempt trains for two.
+    """
     actual = run_with_kill(sandbox, DDP_SCRIPT, 2, kill_at=15)
     assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
 
@@ -64,7 +79,11 @@ def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
 
     def start_node(rank: int, secret: str) -> Command:
-        env = sandbox.env | {"OMP_NUM_THREADS": "1", "REKNIT_HOME": f"{sandbox.home}-{rank}", "REKNIT_SECRET": secret}
+        env = sandbox.env | {
+            "OMP_NUM_THREADS": "1",
+            "REKNIT_HOME": f"{sandbox.home}-{rank}",
+            "REKNIT_SECRET": secret,
+        }
         return sandbox.start("run", *flags, f"--node-rank={rank}", DDP_SCRIPT, env=env)
 
     first = start_node(0, "the shared secret")
@@ -78,10 +97,15 @@ def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
 def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
     sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """With three ranks, the order of the additions matters. The kill is in the second of three epochs of 7 steps."""
+    """With three ranks, the order of the additions matters.
+
+    The kill is in the second of three epochs of 7 steps.
+    """
     expected = run_torchrun(tmp_path_factory.mktemp("torchrun"), STATE_SCRIPT, 3)
     sandbox.env |= WITH_TORCH
     actual = run_with_kill(sandbox, STATE_SCRIPT, 3, kill_at=11)
     assert [rank["digest"] for rank in actual] == [rank["digest"] for rank in expected]
     assert [rank["restarts"] for rank in actual] == [1, 1, 1]
-    assert all(rank["steps"] < expected[0]["steps"] for rank in actual), "the ranks did not resume from a snapshot"
+    assert all(rank["steps"] < expected[0]["steps"] for rank in actual), (
+        "the ranks did not resume from a snapshot"
+    )

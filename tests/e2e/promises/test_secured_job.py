@@ -33,8 +33,18 @@ def machine(job: RingJob, name: str) -> dict[str, str]:
 
 def test_two_nodes_complete_a_job_with_one_credentials_file(job: RingJob) -> None:
     # Without shared memory, the gradients use the TLS connections, as they do between machines.
-    flags = ("--nats", "lab.json", "--nnodes", "2", "--no-shared-memory", "--checkpoint-dir", "checkpoints")
-    nodes = [job.start_node(name, "--ring", *flags, epochs=2, env=machine(job, name)) for name in "ab"]
+    flags = (
+        "--nats",
+        "lab.json",
+        "--nnodes",
+        "2",
+        "--no-shared-memory",
+        "--checkpoint-dir",
+        "checkpoints",
+    )
+    nodes = [
+        job.start_node(name, "--ring", *flags, epochs=2, env=machine(job, name)) for name in "ab"
+    ]
     for node in nodes:
         assert job.wait_for_exit(node) == 0, node.shown
     assert len(job.steps(step=2 * STEPS_PER_EPOCH - 1)) == 2

@@ -1,7 +1,7 @@
 """A named ring mode job is scaled, stopped, killed and resumed, always with the same command.
 
-The job takes no periodic checkpoints, so each test knows which checkpoint is the latest. The tests run in order, and
-each one leaves the job to the next.
+The job takes no periodic checkpoints, so each test knows which checkpoint is the latest. The tests
+run in order, and each one leaves the job to the next.
 """
 
 from __future__ import annotations
@@ -31,7 +31,15 @@ def is_running(job: RingJob) -> bool:
 def ensure_running(job: RingJob) -> list[Worker]:
     """Run the job's command unless it is running, and return the two workers."""
     if not is_running(job):
-        job.start_node("n", "--ring", "--nproc-per-node", "2", "--allow-chaos", "--checkpoint-every-seconds", "86400")
+        job.start_node(
+            "n",
+            "--ring",
+            "--nproc-per-node",
+            "2",
+            "--allow-chaos",
+            "--checkpoint-every-seconds",
+            "86400",
+        )
         job.follow_events()
     return job.wait_for_ring(2)
 
@@ -51,12 +59,21 @@ def latest_checkpoint(job: RingJob) -> Json:
     return checkpoints[0] if checkpoints else stop(job)
 
 
-def assert_resumed_from(job: RingJob, checkpoint: Json, since: Mark, previous: list[Worker]) -> Json:
-    """Assert that new processes continued from a checkpoint with the correct weights. Return the restore event."""
+def assert_resumed_from(
+    job: RingJob, checkpoint: Json, since: Mark, previous: list[Worker]
+) -> Json:
+    """Assert that new processes continued from a checkpoint with the correct weights.
+
+    Return the restore event.
+    """
     restored = job.wait_for_event("checkpoint.restored", since, checkpoint=checkpoint["id"])
     workers = job.wait_for_ring(2)
     assert not set(workers) & set(previous)
-    steps = [record for record in job.steps(since) if record["pid"] not in [worker.pid for worker in previous]]
+    steps = [
+        record
+        for record in job.steps(since)
+        if record["pid"] not in [worker.pid for worker in previous]
+    ]
     assert min(record["step"] for record in steps) == checkpoint["step"] > 0
     return restored
 
@@ -101,7 +118,9 @@ def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(jo
     workers = victim, _ = ensure_running(job)
     since = job.mark()
     # Bit 23 is the lowest bit of an exponent, so the next optimizer step changes a weight.
-    job.call("debug", "chaos", "flip-bit", "--worker", victim.name, "--target", "moments", "--bit", "23")
+    job.call(
+        "debug", "chaos", "flip-bit", "--worker", victim.name, "--target", "moments", "--bit", "23"
+    )
     assert_resumed_from(job, checkpoint, since, workers)
     job.assert_bitwise_identical(since, corrupted=victim)
 
@@ -128,10 +147,14 @@ def test_export_writes_the_weights_of_the_plain_loop(job: RingJob) -> None:
     assert digest(weights) == job.reference.digest_after(checkpoint["step"] - 1)
 
 
-def test_load_returns_the_weights_of_the_plain_loop(job: RingJob, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_returns_the_weights_of_the_plain_loop(
+    job: RingJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     checkpoint = latest_checkpoint(job)
     monkeypatch.setenv("REKNIT_HOME", str(job.sandbox.home))
-    assert digest(reknit.load("latest")["model"]) == job.reference.digest_after(checkpoint["step"] - 1)
+    assert digest(reknit.load("latest")["model"]) == job.reference.digest_after(
+        checkpoint["step"] - 1
+    )
 
 
 @pytest.mark.slow
@@ -143,7 +166,10 @@ def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     content = bytearray(file.read_bytes())
     content[-1] ^= 1
     file.write_bytes(content)
-    assert [row["state"] for row in job.json("checkpoints", "ls", "--verify", code=1)[:2]] == ["damaged", "verified"]
+    assert [row["state"] for row in job.json("checkpoints", "ls", "--verify", code=1)[:2]] == [
+        "damaged",
+        "verified",
+    ]
 
     since = job.mark()
     ensure_running(job)
@@ -162,8 +188,11 @@ def test_job_fails_when_the_script_keeps_raising_at_the_same_step(job: RingJob) 
     job.read_events()
     failures = job.events("worker.failed", since)
     assert len(failures) > 2
-    assert {(event["error_type"], event["step"]) for event in failures} == {("ZeroDivisionError", step)}
+    assert {(event["error_type"], event["step"]) for event in failures} == {
+        ("ZeroDivisionError", step)
+    }
     (finished,) = job.events("job.finished", since)
     assert finished["outcome"] == "failed"
-    # The first failure does not count as a repetition if it precedes the records of many committed steps.
+    # The first failure does not count as a repetition if it precedes the records of many committed
+    # steps.
     assert finished["root_worker"] in {event["worker"] for event in failures}

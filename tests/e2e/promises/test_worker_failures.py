@@ -1,4 +1,7 @@
-"""Ring mode survives failures of its workers, and reports them. All tests share one job with three workers."""
+"""Ring mode survives failures of its workers, and reports them.
+
+All tests share one job with three workers.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,9 @@ class Webhook(ThreadingHTTPServer):
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            self.server.bodies.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.server.bodies.append(
+                json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            )
             self.send_response(204)
             self.end_headers()
 
@@ -70,21 +75,29 @@ def otlp() -> Iterator[Collector]:
 
 
 def small_disk(directory: Path) -> tuple[str, ...]:
-    """Return a command prefix that mounts a private 64 MiB file system, or no prefix if that is not permitted."""
+    """Return a command prefix that mounts a private 64 MiB file system, or no prefix if that is not
+    permitted.
+    """
     script = 'mount -t tmpfs -o size=64m tmpfs "$0" && exec "$@"'
     prefix = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, str(directory))
     works = (
-        shutil.which("unshare") and not subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode
+        shutil.which("unshare")
+        and not subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode
     )
     return prefix if works else ()
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory: pytest.TempPathFactory, webhook: Webhook, otlp: Collector) -> Iterator[RingJob]:
+def job(
+    tmp_path_factory: pytest.TempPathFactory, webhook: Webhook, otlp: Collector
+) -> Iterator[RingJob]:
     with ring_job(tmp_path_factory.mktemp("workers")) as job:
         disk = job.sandbox.directory / "disk"
         disk.mkdir()
-        env = job.sandbox.env | {"REKNIT_ALERT_WEBHOOK": webhook.url, "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url}
+        env = job.sandbox.env | {
+            "REKNIT_ALERT_WEBHOOK": webhook.url,
+            "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url,
+        }
         checkpoints = ("--checkpoint-dir", str(disk), "--checkpoint-every-steps", "10")
         flags = ("--ring", "--nproc-per-node", "3", "--allow-chaos", *checkpoints)
         job.start_node("n", *flags, env=env, wrap=small_disk(disk))
@@ -111,9 +124,14 @@ def killed(job: RingJob) -> Kill:
 
 
 def test_survivors_finish_the_step_when_a_worker_is_killed(job: RingJob, killed: Kill) -> None:
-    assert job.wait_for_event("worker.exited", killed.since, pid=killed.victim.pid)["code"] == -signal.SIGKILL
+    assert (
+        job.wait_for_event("worker.exited", killed.since, pid=killed.victim.pid)["code"]
+        == -signal.SIGKILL
+    )
     assert members(job.events("world.changed", killed.since)[0]) == killed.survivors
-    assert job.wait_for_event("ring.recovered", killed.since, step=killed.step)["computed_again"] > 0
+    assert (
+        job.wait_for_event("ring.recovered", killed.since, step=killed.step)["computed_again"] > 0
+    )
     finished_by = {record["pid"] for record in job.steps(killed.since, step=killed.step)}
     assert finished_by >= {survivor.pid for survivor in killed.survivors}
     assert killed.victim.pid not in finished_by
@@ -128,23 +146,43 @@ def test_replacement_joins_when_a_worker_is_killed(killed: Kill) -> None:
 
 
 def test_alert_reaches_the_webhook(job: RingJob, killed: Kill, webhook: Webhook) -> None:
-    expected = {"job": JOB, "alert": WORKER_LOST_ALERT, "subject": killed.victim.name, "state": "raised"}
-    job.wait(lambda: any(expected.items() <= body.items() for body in webhook.bodies), f"a post with {expected}")
+    expected = {
+        "job": JOB,
+        "alert": WORKER_LOST_ALERT,
+        "subject": killed.victim.name,
+        "state": "raised",
+    }
+    job.wait(
+        lambda: any(expected.items() <= body.items() for body in webhook.bodies),
+        f"a post with {expected}",
+    )
 
 
-def test_spans_of_a_recovery_reach_the_otlp_collector(job: RingJob, killed: Kill, otlp: Collector) -> None:
+def test_spans_of_a_recovery_reach_the_otlp_collector(
+    job: RingJob, killed: Kill, otlp: Collector
+) -> None:
     def processes_that_recovered() -> set[str]:
         traces = {span.trace for span in otlp.spans if span.name == "worker.died"}
-        return {span.instance for span in otlp.spans if span.trace in traces and span.name == "ring.first_commit"}
+        return {
+            span.instance
+            for span in otlp.spans
+            if span.trace in traces and span.name == "ring.first_commit"
+        }
 
-    job.wait(lambda: processes_that_recovered() >= {each.name for each in killed.survivors}, "the survivors' spans")
+    job.wait(
+        lambda: processes_that_recovered() >= {each.name for each in killed.survivors},
+        "the survivors' spans",
+    )
     assert otlp.refused == []
 
 
 @pytest.mark.usefixtures("killed")
 def test_report_shows_a_recovery_as_json(job: RingJob) -> None:
     def shows_recovery() -> bool:
-        return any(one["kind"] == "failure" and not one["ongoing"] for one in job.json("report")["incidents"])
+        return any(
+            one["kind"] == "failure" and not one["ongoing"]
+            for one in job.json("report")["incidents"]
+        )
 
     job.wait(shows_recovery, "the report of the failure")
 
@@ -161,7 +199,9 @@ def test_status_shows_progress_and_workers_as_json(job: RingJob) -> None:
 
 def test_events_shows_a_failure_as_json(job: RingJob, killed: Kill) -> None:
     events = [row["event"] for row in job.json("events", "--area", "worker")]
-    assert killed.victim.pid in [event["pid"] for event in events if event["kind"] == "worker.exited"]
+    assert killed.victim.pid in [
+        event["pid"] for event in events if event["kind"] == "worker.exited"
+    ]
     assert all(event["kind"].startswith("worker.") for event in events)
 
 
@@ -215,7 +255,9 @@ def test_members_do_not_wait_for_a_joining_worker_that_is_killed(job: RingJob) -
     since = job.mark()
     with job.fault("pause-sync", victim.name):
         kill(victim.pid)
-        joining = job.wait(lambda: job.records("paused", since), "the replacement to sync its state")[0]["pid"]
+        joining = job.wait(
+            lambda: job.records("paused", since), "the replacement to sync its state"
+        )[0]["pid"]
         job.wait_for_event("worker.registered", since, pid=joining)
         assert job.wait_for_ring(2) == survivors
         before_kill = job.mark()
@@ -243,7 +285,9 @@ def test_flipped_bit_is_detected_and_the_worker_resyncs(job: RingJob) -> None:
     job.call("debug", "chaos", "flip-bit", "--worker", victim.name)
     divergence = job.wait_for_event("worker.diverged", since)
     assert (divergence["worker"], divergence["what"]) == (victim.name, "weights")
-    job.wait_for_event("monitor.alert", since, alert=WORKER_DIVERGED_ALERT, subject=victim.name, state="raised")
+    job.wait_for_event(
+        "monitor.alert", since, alert=WORKER_DIVERGED_ALERT, subject=victim.name, state="raised"
+    )
     job.wait_for_event("worker.caught_up", since, worker=victim.name)
     resynced = job.mark()
     assert job.wait_for_ring(3) == workers
@@ -262,7 +306,8 @@ def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) ->
         changes = job.events("monitor.alert", alert=CHECKPOINT_FAILED_ALERT)
         return not changes or changes[-1]["state"] == "cleared"
 
-    # The fault of an earlier test can interrupt a checkpoint, and the monitor does not raise an active alert again.
+    # The fault of an earlier test can interrupt a checkpoint, and the monitor does not raise an
+    # active alert again.
     job.wait(alert_is_inactive, "an earlier alert to clear")
 
     def fill_until_a_checkpoint_fails() -> list[Json]:
@@ -293,7 +338,9 @@ def test_worker_that_computes_wrong_gradients_is_evicted_in_its_first_step(job: 
 
 
 def test_worker_whose_script_diverges_twice_is_evicted(job: RingJob) -> None:
-    """The evicted worker is not replaced, so this must be the last test that needs three workers."""
+    """The evicted worker is not replaced, so this must be the last test that needs three
+    workers.
+    """
     *others, victim = job.wait_for_ring(3)
     since = job.mark()
     with job.fault("diverge", victim.name):

@@ -1,4 +1,6 @@
-"""Differential tests: a script has the same result line, file names and saved tensors under torchrun and reknit."""
+"""Differential tests: a script has the same result line, file names and saved tensors under
+torchrun and reknit.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,15 @@ from contextlib import suppress
 import pytest
 
 from support.agents import until
-from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, start, torchrun
+from support.launcher_comparison import (
+    Outcome,
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+    torchrun,
+)
 from support.launchers import REKNIT, WITH_TORCH, Sandbox
 from support.saved_files import saved_files
 from support.timeouts import TIMEOUT
@@ -33,13 +43,17 @@ SEQUENCE = [
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {name: {} for name in SEQUENCE})
+    return run_in_sequence(
+        tmp_path_factory.mktemp("torchrun"), torchrun(2), {name: {} for name in SEQUENCE}
+    )
 
 
 @pytest.fixture(scope="module")
 def under_reknit(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     launcher = reknit_run(2, "--max-restarts=0")
-    return run_in_sequence(tmp_path_factory.mktemp("reknit"), launcher, {name: {} for name in SEQUENCE})
+    return run_in_sequence(
+        tmp_path_factory.mktemp("reknit"), launcher, {name: {} for name in SEQUENCE}
+    )
 
 
 @pytest.mark.parametrize("script", SEQUENCE)
@@ -52,11 +66,16 @@ def test_script_matches_torchrun(
 
 
 def test_script_resumes_from_own_checkpoint_when_rank_is_killed(sandbox: Sandbox) -> None:
-    """The reference has the same failure, because DDP sums in a different order in the first step after a restart."""
+    """The reference has the same failure, because DDP sums in a different order in the first step
+    after a restart.
+    """
     script = "distributed_checkpoint"
-    # With a shared store, torchrun's restarted ranks can read the gloo addresses of the previous attempt and hang.
+    # With a shared store, torchrun's restarted ranks can read the gloo addresses of the previous
+    # attempt and hang.
     reference = torchrun(3, "--max-restarts=1")
-    expected = run(sandbox, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
+    expected = run(
+        sandbox, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1"
+    )
     actual = run(sandbox, reknit_run(3), script, "actual", KILL_AT="60", **WITH_TORCH)
     assert actual.shown.count("RESUMED from actual/epoch-0") == 3, actual.shown
     assert result_line(actual.out) == result_line(expected.out)
@@ -94,7 +113,8 @@ def test_all_ranks_save_and_exit_when_launcher_receives_sigusr1(sandbox: Sandbox
         command.signal(signal.SIGUSR1)
         command.wait(TIMEOUT)
         assert "SAVED step=30" in command.shown
-    assert command.process.returncode == 0, command.shown  # Unlike reknit, torchrun reports the signal as a failure.
+    # Unlike reknit, torchrun reports the signal as a failure.
+    assert command.process.returncode == 0, command.shown
     saved = saved_files(sandbox.directory / "actual")
     assert saved["warned.pt"]
     assert saved == saved_files(sandbox.directory / "expected")
@@ -110,7 +130,9 @@ class Terminal:
         self._output = b""
 
     def attach(self, launcher: list[str]) -> list[str]:
-        """Return a command that runs the launcher with this terminal as its controlling terminal."""
+        """Return a command that runs the launcher with this terminal as its controlling
+        terminal.
+        """
         return ["sh", "-c", f'exec "$@" <>{os.ttyname(self.slave)} >&0 2>&0', "sh", *launcher]
 
     def read(self) -> str:
@@ -130,12 +152,24 @@ def terminal() -> Iterator[Terminal]:
 
 
 def debug(sandbox: Sandbox, terminal: Terminal, debugger_command: str) -> int:
-    """Run to the breakpoint, enter a command at the debugger's prompt, and return the exit code of the launcher."""
-    process = start(sandbox, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30").process
-    until(lambda: "(Pdb)" in terminal.read() or process.poll() is not None, "the debugger's prompt", TIMEOUT)
+    """Run to the breakpoint, enter a command at the debugger's prompt, and return the exit code of
+    the launcher.
+    """
+    process = start(
+        sandbox, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30"
+    ).process
+    until(
+        lambda: "(Pdb)" in terminal.read() or process.poll() is not None,
+        "the debugger's prompt",
+        TIMEOUT,
+    )
     os.write(terminal.master, f"{debugger_command}\n".encode())
     # The terminal must be read continuously, or a full buffer blocks the job.
-    until(lambda: terminal.read().count("(Pdb)") > 1 or process.poll() is not None, "the end of the job", TIMEOUT)
+    until(
+        lambda: terminal.read().count("(Pdb)") > 1 or process.poll() is not None,
+        "the end of the job",
+        TIMEOUT,
+    )
     assert terminal.read().count("(Pdb)") == 1, terminal.read()
     sandbox.assert_no_processes()
     return process.returncode

@@ -18,11 +18,15 @@ while not os.path.exists("gate"):
 
 def start(sandbox: Sandbox, machine: str) -> Command:
     env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-{machine}"}
-    return sandbox.start("run", "--job=j", "--checkpoint-dir=shared", "--grace=300", "train.py", env=env)
+    return sandbox.start(
+        "run", "--job=j", "--checkpoint-dir=shared", "--grace=300", "train.py", env=env
+    )
 
 
 @pytest.mark.slow
-def test_submission_is_refused_while_the_run_is_alive_and_waits_while_it_stops(sandbox: Sandbox) -> None:
+def test_submission_is_refused_while_the_run_is_alive_and_waits_while_it_stops(
+    sandbox: Sandbox,
+) -> None:
     sandbox.script("train.py", SCRIPT)
     first = start(sandbox, "a")
     first.until("step 1 done")

@@ -16,8 +16,13 @@ DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(sandbox: Sandbox, device: str) -> None:
-    """The reference is torchrun without `State`. From three ranks on, the order of DDP's sums affects the result."""
+def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(
+    sandbox: Sandbox, device: str
+) -> None:
+    """The reference is torchrun without `State`.
+
+    From three ranks on, the order of DDP's sums affects the result.
+    """
     ranks = min(GPUS, 3) if device == "cuda" else 3
     variables = {"DEVICE": device, "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
     expected = run(sandbox, torchrun(ranks), "state_on_device", "", WITHOUT_STATE="1", **variables)

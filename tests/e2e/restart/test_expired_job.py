@@ -14,7 +14,12 @@ from reknit.job.run import expiry
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import joined
 from support.launchers import WITH_TORCH, Sandbox
-from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
+from support.runs.state_steps import (
+    STATE_SCRIPT,
+    assert_resumed_exactly,
+    repeated_steps,
+    wait_for_restart,
+)
 from support.runs.step_notes import StepLog, wait_until_training_together
 
 
@@ -22,7 +27,9 @@ async def expire(sandbox: Sandbox) -> None:
     endpoint = msgspec.json.decode((sandbox.home / "up/endpoint.json").read_text(), type=Endpoint)
     async with joined(endpoint) as bus:
         await expire_jobs(bus, time.time() + expiry.PERIOD)
-        assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {JobExpired}
+        assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {
+            JobExpired
+        }
 
 
 @pytest.mark.slow

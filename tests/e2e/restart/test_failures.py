@@ -14,9 +14,13 @@ from support.timeouts import TIMEOUT
 
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "3", "--stuck-after", "8", "--unresponsive-timeout", "3")
+    node = job.start_node(
+        "--nproc-per-node", "3", "--stuck-after", "8", "--unresponsive-timeout", "3"
+    )
     ranks = job.ranks(0, 3)
-    status = until(lambda: (found := job.status())["mode"] == "restart" and found, "restart mode", TIMEOUT)
+    status = until(
+        lambda: (found := job.status())["mode"] == "restart" and found, "restart mode", TIMEOUT
+    )
     assert [(w["rank"], w["pid"], w["state"]) for w in status["workers"]] == [
         (rank, record["pid"], "active") for rank, record in enumerate(ranks)
     ]
@@ -26,7 +30,8 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> Non
     os.kill(ranks[1]["pid"], signal.SIGKILL)
     ranks = job.ranks(1, 3)
     assert job.status()["failure"]["rank"] == 1
-    for generator in range(2):  # Forked ranks must not share the state of torch's or NumPy's generator.
+    # Forked ranks must not share the state of torch's or NumPy's generator.
+    for generator in range(2):
         assert len({record["random"][generator] for record in ranks}) == 3
 
     # The other ranks lose their connections, and exit, before this rank has reported anything.
@@ -48,7 +53,8 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> Non
     assert failure["rank"] == 1
     assert "in long_evaluation" in failure["traceback"]
 
-    job.command(2, "dist.barrier()")  # This rank skips the all-reduce, and calls another collective.
+    # This rank skips the all-reduce, and calls another collective.
+    job.command(2, "dist.barrier()")
     job.ranks(5, 3)
     failure = job.status()["failure"]
     assert failure["rank"] == 2
@@ -60,7 +66,10 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> Non
 
 
 def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandbox) -> None:
-    """By default a hang only raises an alert. The restarted control plane then handles the failure of a rank."""
+    """By default a hang only raises an alert.
+
+    The restarted control plane then handles the failure of a rank.
+    """
     job = RestartJob(sandbox)
     node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1")
     job.ranks(0, 2)
@@ -69,7 +78,12 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
     def alerts() -> list[dict[str, str]]:
         return [alert for alert in job.status()["alerts"] if alert["alert"] == "no-progress"]
 
-    (alert,) = until(lambda: [a for a in alerts() if "in long_evaluation" in a["details"]], "the alert", TIMEOUT, 1.0)
+    (alert,) = until(
+        lambda: [a for a in alerts() if "in long_evaluation" in a["details"]],
+        "the alert",
+        TIMEOUT,
+        1.0,
+    )
     assert "rank 0" in alert["reason"]
     assert "all_reduce" in alert["reason"]
     sandbox.open("evaluated")
@@ -86,7 +100,8 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
 
 def test_repeated_failure_ends_job_and_is_named_last(sandbox: Sandbox) -> None:
     sandbox.script(
-        "train.py", "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')"
+        "train.py",
+        "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')",
     )
     run = sandbox.call("run", "train.py", code=1)
     assert run.out == ["attempt 0", "attempt 1"]
@@ -107,5 +122,10 @@ sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
 """,
     )
     sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py")
-    assert sorted(file.name for file in sandbox.directory.glob("ran-*")) == ["ran-0-0", "ran-0-1", "ran-1-0", "ran-1-1"]
+    assert sorted(file.name for file in sandbox.directory.glob("ran-*")) == [
+        "ran-0-0",
+        "ran-0-1",
+        "ran-1-0",
+        "ran-1-1",
+    ]
     assert [failure["rank"] for failure in JobEvents(sandbox, JOB).of("worker.failed")] == [1]

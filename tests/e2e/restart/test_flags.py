@@ -50,7 +50,10 @@ def _without_torch(sandbox: Sandbox) -> None:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[tuple[Path, Command]]]:
-    """Run one command with many flags under torchrun and under reknit. Yield the directory and output of each."""
+    """Run one command with many flags under torchrun and under reknit.
+
+    Yield the directory and output of each.
+    """
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     argv = (
@@ -58,12 +61,17 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[tuple[Path, 
         "--local-ranks-filter 0,2 --duplicate-stdout-filters apple --duplicate-stderr-filters plum --role trainer "
         "./report.py --tee x ${local_rank}"
     ).split()
-    places, results = [Sandbox(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")], []
+    places, results = (
+        [Sandbox(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")],
+        [],
+    )
     try:
         for sandbox, launcher in zip(places, (TORCHRUN, [*REKNIT, "run"]), strict=True):
             sandbox.script("report.py", REPORT)
             sandbox.env.pop("OMP_NUM_THREADS", None)
-            command = Command(sandbox, [*launcher, *argv], sandbox.env | WITHOUT_TORCH, subprocess.PIPE)
+            command = Command(
+                sandbox, [*launcher, *argv], sandbox.env | WITHOUT_TORCH, subprocess.PIPE
+            )
             assert command.wait() == 0, command.shown
             results.append((sandbox.directory, command))
         yield results
@@ -84,16 +92,28 @@ def test_environment_and_argv_match_torchrun(runs: list[tuple[Path, Command]]) -
         expected, actual = (report(directory, rank) for directory, _ in runs)
         assert actual["argv"] == expected["argv"]
         names = expected["env"].keys() - inherited | {"OMP_NUM_THREADS"}
-        assert {name for name in names if f"`{name}`" not in table or name not in actual["env"]} == set()
-        assert {n: actual["env"][n] for n in names - differ} == {n: expected["env"][n] for n in names - differ}
+        assert {
+            name for name in names if f"`{name}`" not in table or name not in actual["env"]
+        } == set()
+        assert {n: actual["env"][n] for n in names - differ} == {
+            n: expected["env"][n] for n in names - differ
+        }
         assert actual["env"]["TORCHELASTIC_ERROR_FILE"].endswith(f"/attempt_0/{rank}/error.json")
 
 
 def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
     def observed(directory: Path, command: Command) -> tuple[object, ...]:
         (logs,) = (directory / "logs").glob("my.id_*")
-        files = {str(f.relative_to(logs)): sorted(f.read_text().splitlines()) for f in logs.rglob("*") if f.is_file()}
-        return files, sorted(command.out), sorted(line for line in command.err if re.search(r"plum \d", line))
+        files = {
+            str(f.relative_to(logs)): sorted(f.read_text().splitlines())
+            for f in logs.rglob("*")
+            if f.is_file()
+        }
+        return (
+            files,
+            sorted(command.out),
+            sorted(line for line in command.err if re.search(r"plum \d", line)),
+        )
 
     expected, actual = (observed(*run) for run in runs)
     assert actual == expected
@@ -101,7 +121,9 @@ def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) 
 
 @pytest.mark.parametrize("target", ["app.pyc", "--run-path --no-python app.py"])
 def test_bytecode_and_run_path_run_as_main_module(sandbox: Sandbox, target: str) -> None:
-    py_compile.compile(str(sandbox.script("app.py", "print(__name__)")), str(sandbox.directory / "app.pyc"))
+    py_compile.compile(
+        str(sandbox.script("app.py", "print(__name__)")), str(sandbox.directory / "app.pyc")
+    )
     assert sandbox.call("run", *target.split()).out == ["__main__"]
 
 
@@ -127,7 +149,9 @@ def test_nproc_per_node_auto_matches_torch(sandbox: Sandbox) -> None:
 
 def test_max_restarts_allows_repeated_failures(sandbox: Sandbox) -> None:
     script = "echo $TORCHELASTIC_RESTART_COUNT; exit 3"
-    assert sandbox.call("run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1).out == list("0123")
+    assert sandbox.call(
+        "run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1
+    ).out == list("0123")
 
 
 def test_rank_uses_the_launchers_standard_streams(sandbox: Sandbox) -> None:
@@ -145,15 +169,20 @@ def test_rank_uses_the_launchers_standard_streams(sandbox: Sandbox) -> None:
 
 def start_waiting(sandbox: Sandbox, *flags: str, last: str, wrap: tuple[str, ...] = ()) -> Command:
     sandbox.script("wait.py", WAIT_FOR_SIGNALS)
-    run = sandbox.start("run", *flags, "wait.py", env=sandbox.env | {"LAST_SIGNAL": last}, wrap=wrap)
+    run = sandbox.start(
+        "run", *flags, "wait.py", env=sandbox.env | {"LAST_SIGNAL": last}, wrap=wrap
+    )
     run.until("rank is ready")
     return run
 
 
 @pytest.mark.parametrize(
-    ("name", "flags"), [("SIGINT", ()), ("SIGHUP", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))]
+    ("name", "flags"),
+    [("SIGINT", ()), ("SIGHUP", ()), ("SIGUSR1", ("--signals-to-handle=SIGUSR1",))],
 )
-def test_stop_signal_is_forwarded_and_stops_the_job(sandbox: Sandbox, name: str, flags: tuple[str, ...]) -> None:
+def test_stop_signal_is_forwarded_and_stops_the_job(
+    sandbox: Sandbox, name: str, flags: tuple[str, ...]
+) -> None:
     run = start_waiting(sandbox, *flags, last=name, wrap=("env", "--default-signal"))
     run.signal(signal.Signals[name])
     assert run.wait() == 128 + signal.Signals[name], run.shown
@@ -176,14 +205,18 @@ def test_user_signals_and_ignored_sighup_do_not_stop_the_job(sandbox: Sandbox) -
 def test_single_node_jobs_with_the_same_rdzv_id_are_independent(sandbox: Sandbox) -> None:
     flags = ("--rdzv-id", "same", "--rdzv-backend", "c10d", "--rdzv-endpoint", "localhost:0")
     first = start_waiting(sandbox, *flags, last="SIGTERM")
-    assert sandbox.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == ["same"]
+    assert sandbox.call("run", *flags, "--no-python", "printenv", "TORCHELASTIC_RUN_ID").out == [
+        "same"
+    ]
     first.signal(signal.SIGTERM)
     assert first.wait() == 128 + signal.SIGTERM
 
 
 def test_settings_without_effect_are_reported(sandbox: Sandbox) -> None:
     sandbox.script("reknit.toml", "spares = 2")
-    shown = sandbox.call("run", "--checkpoint-every-steps=5", str(sandbox.script("empty.py", "pass"))).shown
+    shown = sandbox.call(
+        "run", "--checkpoint-every-steps=5", str(sandbox.script("empty.py", "pass"))
+    ).shown
     assert "ignoring spares" in shown
     assert "2 spares" not in shown
     assert "--checkpoint-every-steps had no effect" in shown

@@ -1,4 +1,6 @@
-"""Hang detection works with the installed torch, and never silently does nothing if it cannot work."""
+"""Hang detection works with the installed torch, and never silently does nothing if it cannot
+work.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
 
 def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    node = sandbox.start("run", "--job", JOB, "--nproc-per-node", "2", damaged_script(sandbox, "missing"))
+    node = sandbox.start(
+        "run", "--job", JOB, "--nproc-per-node", "2", damaged_script(sandbox, "missing")
+    )
     job.ranks(0, 2)
     until(lambda: WARNING in node.shown, "the warning", TIMEOUT)
     job.command(1, "raise ValueError('bad batch')")
@@ -56,7 +60,11 @@ def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: 
 
 @pytest.mark.parametrize(
     ("damage", "flag"),
-    [("missing", "--stuck-after"), ("changed", "--stuck-after"), ("switched off", "--hang-alert-after")],
+    [
+        ("missing", "--stuck-after"),
+        ("changed", "--stuck-after"),
+        ("switched off", "--hang-alert-after"),
+    ],
 )
 def test_explicit_flag_without_flight_recorder_ends_job_without_restart(
     sandbox: Sandbox, damage: str, flag: str
@@ -95,9 +103,14 @@ load_batch()
 
 
 def test_gloo_timeout_is_traced_through_subgroups_with_default_settings(sandbox: Sandbox) -> None:
-    """Rank 1 times out while it waits for rank 2, which waits for rank 3. No rank waits for rank 0."""
+    """Rank 1 times out while it waits for rank 2, which waits for rank 3.
+
+    No rank waits for rank 0.
+    """
     script = str(sandbox.script("train.py", CHAIN))
-    node = sandbox.call("run", "--job", JOB, "--nproc-per-node", "4", "--max-restarts", "0", script, code=1)
+    node = sandbox.call(
+        "run", "--job", JOB, "--nproc-per-node", "4", "--max-restarts", "0", script, code=1
+    )
     failure = RestartJob(sandbox).status()["failure"]
     assert failure["rank"] == 3, node.shown
     assert "in load_batch" in failure["traceback"]

@@ -12,8 +12,15 @@ CHECK = "echo >> checks-{node}; if test -e broken-{node}; then echo GPU 5 is los
 
 def test_spare_replaces_unhealthy_node_with_the_weights_of_torchrun(sandbox: Sandbox) -> None:
     def node(name: str) -> Command:
-        flags = "--job=checked", "--nnodes=2", f"--node={name}", f"--health-check={CHECK.format(node=name)}"
-        return start(sandbox, [*REKNIT, "run", *flags], "state_on_device", "", DEVICE="cpu", KILL_AT="11")
+        flags = (
+            "--job=checked",
+            "--nnodes=2",
+            f"--node={name}",
+            f"--health-check={CHECK.format(node=name)}",
+        )
+        return start(
+            sandbox, [*REKNIT, "run", *flags], "state_on_device", "", DEVICE="cpu", KILL_AT="11"
+        )
 
     expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
     nodes = [node("a")]
@@ -25,22 +32,40 @@ def test_spare_replaces_unhealthy_node_with_the_weights_of_torchrun(sandbox: San
     events.wait_for("node.ready", 2, node="c")
     sandbox.open("broken-b")
     sandbox.open("kill")
-    assert events.wait_for("monitor.alert", alert="node-quarantined", subject="b")["details"] == "GPU 5 is lost"
+    assert (
+        events.wait_for("monitor.alert", alert="node-quarantined", subject="b")["details"]
+        == "GPU 5 is lost"
+    )
     second = events.wait_for("world.changed", 2, status="running")
     sandbox.open("finish")
     assert [one.wait() for one in nodes] == [0, 0, 0], [one.shown for one in nodes]
-    assert [[member["node"] for member in world["members"]] for world in (first, second)] == [["a", "b"], ["a", "c"]]
+    assert [[member["node"] for member in world["members"]] for world in (first, second)] == [
+        ["a", "b"],
+        ["a", "c"],
+    ]
     assert [(sandbox.directory / f"checks-{name}").read_text() for name in "ac"] == ["\n", "\n"]
     assert "resume verified" in nodes[0].shown
     assert result_line(nodes[0].out) == result_line(expected.out)
     sandbox.assert_no_processes()
 
 
-def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_nan(sandbox: Sandbox) -> None:
+def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_nan(
+    sandbox: Sandbox,
+) -> None:
     def node(name: str, **fault: str) -> Command:
-        flags = "--job=checked", "--nnodes=2", f"--node={name}", f"--health-check={CHECK.format(node=name)}"
+        flags = (
+            "--job=checked",
+            "--nnodes=2",
+            f"--node={name}",
+            f"--health-check={CHECK.format(node=name)}",
+        )
         return start(
-            sandbox, [*REKNIT, "run", "--max-restarts=0", *flags], "state_on_device", "", DEVICE="cpu", **fault
+            sandbox,
+            [*REKNIT, "run", "--max-restarts=0", *flags],
+            "state_on_device",
+            "",
+            DEVICE="cpu",
+            **fault,
         )
 
     expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")

@@ -51,7 +51,12 @@ def test_script_sees_what_python_gives_it(sandbox: Sandbox, command: tuple[str, 
     zipapp.create_archive(sandbox.directory / "package")
     arguments = (*command, "--lr", "0.1")
     expected = subprocess.run(
-        [sys.executable, "-u", *arguments], cwd=sandbox.directory, input="", capture_output=True, text=True, check=True
+        [sys.executable, "-u", *arguments],
+        cwd=sandbox.directory,
+        input="",
+        capture_output=True,
+        text=True,
+        check=True,
     )
     (sandbox.directory / "text").unlink()
     assert sandbox.call("run", *arguments).out == expected.stdout.splitlines()
@@ -59,9 +64,16 @@ def test_script_sees_what_python_gives_it(sandbox: Sandbox, command: tuple[str, 
 
 
 def test_output_is_complete_when_the_reader_is_slow(sandbox: Sandbox) -> None:
-    sandbox.script("train.py", "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()")
+    sandbox.script(
+        "train.py",
+        "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()",
+    )
     slow_reader = f"{sys.executable} -m reknit.cli run train.py 2>/dev/null | (sleep 8; wc -c)"
     counted = subprocess.run(
-        ["sh", "-c", slow_reader], cwd=sandbox.directory, env=sandbox.env, capture_output=True, check=True
+        ["sh", "-c", slow_reader],
+        cwd=sandbox.directory,
+        env=sandbox.env,
+        capture_output=True,
+        check=True,
     )
     assert int(counted.stdout) == 200_000 * 100

@@ -7,7 +7,12 @@ import shutil
 import pytest
 
 from support.launchers import WITH_TORCH, Sandbox, kill_control_plane
-from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, repeated_steps, wait_for_restart
+from support.runs.state_steps import (
+    STATE_SCRIPT,
+    assert_resumed_exactly,
+    repeated_steps,
+    wait_for_restart,
+)
 from support.runs.step_notes import StepLog, wait_until_training_together
 
 
@@ -15,7 +20,10 @@ from support.runs.step_notes import StepLog, wait_until_training_together
 def test_healthy_ranks_restart_without_repeating_a_step(sandbox: Sandbox) -> None:
     sandbox.call("up")
     arguments = "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)
-    job, steps = sandbox.start("run", *arguments, env=sandbox.env | WITH_TORCH), StepLog(sandbox.directory)
+    job, steps = (
+        sandbox.start("run", *arguments, env=sandbox.env | WITH_TORCH),
+        StepLog(sandbox.directory),
+    )
     ranks = wait_until_training_together(steps, 2)
     kill_control_plane(sandbox)
     for path in (sandbox.home / "up" / "broker").iterdir():

@@ -9,7 +9,9 @@ from support.launchers import WITHOUT_TORCH, Sandbox
 
 
 @pytest.mark.parametrize("call", ["reknit.join()", "list(reknit.lease('x', [1]))"])
-def test_ring_api_fails_without_restart_when_ring_flag_is_missing(sandbox: Sandbox, call: str) -> None:
+def test_ring_api_fails_without_restart_when_ring_flag_is_missing(
+    sandbox: Sandbox, call: str
+) -> None:
     sandbox.script("train.py", f"import reknit\n{call}")
     run = sandbox.call("run", "--job", "j", "train.py", "--lr", "1", code=1)
     assert "reknit run --ring [FLAGS] train.py --lr 1" in run.shown
@@ -20,13 +22,18 @@ def test_ring_api_fails_without_restart_when_ring_flag_is_missing(sandbox: Sandb
 def test_ring_api_fails_in_child_process(sandbox: Sandbox) -> None:
     """Each child would otherwise train a model of its own."""
     child = "import reknit; list(reknit.lease('x', [1]))"
-    sandbox.script("train.py", f"import subprocess, sys\nsys.exit(subprocess.call([sys.executable, '-c', {child!r}]))")
+    sandbox.script(
+        "train.py",
+        f"import subprocess, sys\nsys.exit(subprocess.call([sys.executable, '-c', {child!r}]))",
+    )
     run = sandbox.call("run", "--max-restarts", "0", "train.py", code=1)
     assert "reknit run --ring" in run.shown
 
 
 def test_ring_flag_fails_when_script_does_not_join(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "print('no ring here')")
-    run = sandbox.call("run", "--job", "j", "--ring", "train.py", code=1, env=sandbox.env | WITHOUT_TORCH)
+    run = sandbox.call(
+        "run", "--job", "j", "--ring", "train.py", code=1, env=sandbox.env | WITHOUT_TORCH
+    )
     assert JobEvents(sandbox, "j").of("worker.failed", error_type="UsageError")
     assert "--ring" in run.shown

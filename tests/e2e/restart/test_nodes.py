@@ -14,7 +14,9 @@ def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: S
     job = RestartJob(sandbox)
 
     def start(name: str) -> Command:
-        return job.start_node("--nnodes", "2", "--node", name, "--last-call", "0", env={"NODE": name})
+        return job.start_node(
+            "--nnodes", "2", "--node", name, "--last-call", "0", env={"NODE": name}
+        )
 
     first = start("a")
     wait_for_worker_process(sandbox, JOB, "a-0")
@@ -34,7 +36,10 @@ def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: S
     events.wait_for("node.ready", node="d")
     sandbox.call("drain", "c", "--job", JOB)
     ranks = job.ranks(1, 2)
-    assert [(rank["environment"]["NODE"], rank["preloaded"]) for rank in ranks] == [("a", True), ("d", True)]
+    assert [(rank["environment"]["NODE"], rank["preloaded"]) for rank in ranks] == [
+        ("a", True),
+        ("d", True),
+    ]
     assert third.wait(TIMEOUT) == 0
     job.finish(first, spare)
     assert not list(sandbox.directory.glob("started-*-1-*")), "the job ran with a single rank"

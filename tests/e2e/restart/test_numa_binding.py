@@ -38,12 +38,15 @@ time.sleep(1000 if name.startswith("0") else 0)
 """
 
 
-def test_ranks_and_standbys_are_bound_before_their_imports(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_and_standbys_are_bound_before_their_imports(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gpu = SimpleNamespace(pci_domain_id=0, pci_bus_id=0, pci_device_id=0)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
     cpus_of = binding._exclusive_get_logical_cpus_to_bind_to
-    (keyword,) = inspect.signature(cpus_of).parameters  # torch 2.14 renamed `gpu_index` to `device_index`.
+    # torch 2.14 renamed `gpu_index` to `device_index`.
+    (keyword,) = inspect.signature(cpus_of).parameters
     try:
         expected = [sorted(cpus_of(**{keyword: index})) for index in range(2)]
     except (OSError, RuntimeError) as error:
@@ -58,12 +61,16 @@ def test_ranks_and_standbys_are_bound_before_their_imports(sandbox: Sandbox, mon
         until(lambda: all(file.exists() for file in files), "both ranks")
         return [json.loads(file.read_text()) for file in files]
 
-    job = sandbox.start("run", "--nproc-per-node=2", "--numa-binding=exclusive", str(sandbox.script("x.py", SCRIPT)))
+    job = sandbox.start(
+        "run", "--nproc-per-node=2", "--numa-binding=exclusive", str(sandbox.script("x.py", SCRIPT))
+    )
     job.until(READY)
     os.kill(ranks(0)[0]["pid"], signal.SIGKILL)
     assert job.wait() == 0, job.shown
     for attempt, preloaded in enumerate([[], ["pools"]]):
-        assert [(one["preloaded"], one["cpus"]) for one in ranks(attempt)] == [(preloaded, [c, c]) for c in expected]
+        assert [(one["preloaded"], one["cpus"]) for one in ranks(attempt)] == [
+            (preloaded, [c, c]) for c in expected
+        ]
 
 
 def test_job_fails_with_the_cause_when_no_gpu_is_visible(sandbox: Sandbox) -> None:

@@ -54,9 +54,17 @@ def port() -> int:
 def on_host(sandbox: Sandbox, host: Host, flags: str, secret: str = SECRET) -> Command:
     if not (sandbox.directory / "ddp.py").exists():
         sandbox.script("ddp.py", DDP)
-    env = {"REKNIT_HOME": f"{sandbox.home}-{host.name}", "GLOO_SOCKET_IFNAME": "eth0", "CANARY": SECRET[::-1]}
+    env = {
+        "REKNIT_HOME": f"{sandbox.home}-{host.name}",
+        "GLOO_SOCKET_IFNAME": "eth0",
+        "CANARY": SECRET[::-1],
+    }
     return sandbox.start(
-        "run", *flags.split(), "ddp.py", env=sandbox.env | env | {"REKNIT_SECRET": secret}, wrap=host.wrap
+        "run",
+        *flags.split(),
+        "ddp.py",
+        env=sandbox.env | env | {"REKNIT_SECRET": secret},
+        wrap=host.wrap,
     )
 
 
@@ -69,7 +77,9 @@ def on_loopback(sandbox: Sandbox, port: int, gate: str, *flags: str, home: str =
 
 
 def outputs(*nodes: Command) -> list[list[str]]:
-    assert [node.wait(120) for node in nodes] == [0] * len(nodes), "\n\n".join(node.shown for node in nodes)
+    assert [node.wait(120) for node in nodes] == [0] * len(nodes), "\n\n".join(
+        node.shown for node in nodes
+    )
     return [sorted(node.out) for node in nodes]
 
 
@@ -78,30 +88,55 @@ def test_rdzv_endpoint_runs_ddp_on_two_hosts(sandbox: Sandbox, hosts: list[Host]
     flags = f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}"
     second = on_host(sandbox, hosts[1], flags)
     second.until(f"{hosts[0].address}:29400")
-    assert sorted(outputs(on_host(sandbox, hosts[0], flags), second)) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
+    assert sorted(outputs(on_host(sandbox, hosts[0], flags), second)) == [
+        ["0 2 1.5 False"],
+        ["1 2 1.5 False"],
+    ]
     sandbox.assert_no_processes()
 
 
 def test_rdzv_endpoint_is_rejected_without_secret(sandbox: Sandbox, hosts: list[Host]) -> None:
     for host in hosts:
-        node = on_host(sandbox, host, f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}", secret="")
+        node = on_host(
+            sandbox,
+            host,
+            f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}",
+            secret="",
+        )
         assert node.wait() == 2
         assert "REKNIT_SECRET" in node.shown
 
 
-def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(sandbox: Sandbox, hosts: list[Host]) -> None:
+def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(
+    sandbox: Sandbox, hosts: list[Host]
+) -> None:
     flags = f"--nnodes 2 --master_addr {hosts[1].address} --master_port 1234 --node_rank"
     first = on_host(sandbox, hosts[1], f"{flags} 0")
     wrong = on_host(sandbox, hosts[0], f"{flags} 1", secret="wrong")
     assert wrong.wait() == 77
-    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [["0 2 1.5 False"], ["1 2 1.5 False"]]
+    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [
+        ["0 2 1.5 False"],
+        ["1 2 1.5 False"],
+    ]
 
 
-def test_static_rendezvous_allows_different_arguments_and_sizes(sandbox: Sandbox, port: int) -> None:
-    """Node 0 has no --node-rank, as torchrun allows, and the nodes have different state directories."""
+def test_static_rendezvous_allows_different_arguments_and_sizes(
+    sandbox: Sandbox, port: int
+) -> None:
+    """Node 0 has no --node-rank, as torchrun allows, and the nodes have different state
+    directories.
+    """
     sandbox.open("x")
     sandbox.open("y")
-    second = on_loopback(sandbox, port, "y", "--rdzv-backend=static", "--node-rank=1", "--nproc-per-node=2", home="-0")
+    second = on_loopback(
+        sandbox,
+        port,
+        "y",
+        "--rdzv-backend=static",
+        "--node-rank=1",
+        "--nproc-per-node=2",
+        home="-0",
+    )
     first = on_loopback(sandbox, port, "x", "--rdzv-backend=static", home="-1")
     assert outputs(first, second) == [["rank 0 of 3 x"], ["rank 1 of 3 y", "rank 2 of 3 y"]]
 
@@ -127,7 +162,9 @@ def test_command_starts_new_run_after_interruption_and_completion(
         assert sorted(outputs(*nodes)) == [["rank 0 of 2 open"], ["rank 1 of 2 open"]]
 
 
-def test_returning_host_joins_the_run_in_which_another_node_waits(sandbox: Sandbox, port: int) -> None:
+def test_returning_host_joins_the_run_in_which_another_node_waits(
+    sandbox: Sandbox, port: int
+) -> None:
     host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", home="-a")
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", home="-b")
     host.until("of 2 gate")
@@ -141,7 +178,9 @@ def test_returning_host_joins_the_run_in_which_another_node_waits(sandbox: Sandb
 
 
 def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port: int) -> None:
-    host, leaving = (on_loopback(sandbox, port, "gate", f"--rdzv-conf=is_host={value}") for value in (1, 0))
+    host, leaving = (
+        on_loopback(sandbox, port, "gate", f"--rdzv-conf=is_host={value}") for value in (1, 0)
+    )
     leaving.until("of 2 gate")
     spare = on_loopback(sandbox, port, "gate", "--node=spare")
     until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", 60, 0.2)
@@ -168,7 +207,9 @@ def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> No
 
 
 @pytest.mark.slow
-def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(sandbox: Sandbox, port: int) -> None:
+def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
+    sandbox: Sandbox, port: int
+) -> None:
     on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", "--node=other", home="-b")
     other.until("of 2 gate")
@@ -176,18 +217,28 @@ def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     def kill_agent() -> bool:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.NoSuchProcess):
-                if process.ppid() == other.process.pid and "reknit.worker.agent" in process.cmdline():
+                if (
+                    process.ppid() == other.process.pid
+                    and "reknit.worker.agent" in process.cmdline()
+                ):
                     process.kill()
         return other.process.poll() is not None
 
     until(kill_agent, "the launcher's exit")
     assert other.wait() == 1, other.shown
-    assert any("agent" in line and "may continue on host" in line for line in other.err), other.shown
+    assert any("agent" in line and "may continue on host" in line for line in other.err), (
+        other.shown
+    )
 
 
-def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(sandbox: Sandbox, port: int) -> None:
+def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(
+    sandbox: Sandbox, port: int
+) -> None:
     def start_job(port: int) -> list[Command]:
-        return [on_loopback(sandbox, port, "gate", "--rdzv-id=j", f"--rdzv-conf=is_host={value}") for value in (1, 0)]
+        return [
+            on_loopback(sandbox, port, "gate", "--rdzv-id=j", f"--rdzv-conf=is_host={value}")
+            for value in (1, 0)
+        ]
 
     with socket.create_server(("127.0.0.1", port)), socket.create_server(("127.0.0.1", 0)) as probe:
         other_port = probe.getsockname()[1]
@@ -198,12 +249,16 @@ def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(sandbox:
     assert sorted(outputs(*nodes)) == [["rank 0 of 2 gate"]] * 2 + [["rank 1 of 2 gate"]] * 2
 
 
-def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(sandbox: Sandbox, port: int) -> None:
+def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(
+    sandbox: Sandbox, port: int
+) -> None:
     on_loopback(sandbox, port, "gate", "--job=named")
     at = Rendezvous("localhost", port, is_host=False, timeout=120)
     handler = signal.getsignal(signal.SIGTERM)
     try:
-        role = locate(at, job_id="", choose_name=pytest.fail, secret="s", home=Home(sandbox.home), host="")
+        role = locate(
+            at, job_id="", choose_name=pytest.fail, secret="s", home=Home(sandbox.home), host=""
+        )
     finally:
         signal.signal(signal.SIGTERM, handler)
     assert (role.job, role.resumes) == ("named", True)
@@ -217,7 +272,10 @@ def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:
 
 
 def test_ring_mode_rejects_a_node_whose_arguments_differ(sandbox: Sandbox, port: int) -> None:
-    sandbox.script("gated.py", "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n")
+    sandbox.script(
+        "gated.py",
+        "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n",
+    )
     first = on_loopback(sandbox, port, "x", "--ring")
     first.until("ring mode", 120)
     second = on_loopback(sandbox, port, "y", "--ring")

@@ -1,4 +1,6 @@
-"""The node that hosts the rendezvous is lost together with its disk, and another node appears at its address."""
+"""The node that hosts the rendezvous is lost together with its disk, and another node appears at
+its address.
+"""
 
 from __future__ import annotations
 
@@ -79,23 +81,40 @@ def hosts(network: Hosts) -> list[Host]:
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The weights of DDP under torchrun, without `State`'s loop. With two slots, ring mode computes the same."""
+    """The weights of DDP under torchrun, without `State`'s loop.
+
+    With two slots, ring mode computes the same.
+    """
     directory = tmp_path_factory.mktemp("reference")
-    (directory / "train.py").write_text(SCRIPT.replace("time.sleep(0.1)", "pass").replace("state.loop", "iter"))
+    (directory / "train.py").write_text(
+        SCRIPT.replace("time.sleep(0.1)", "pass").replace("state.loop", "iter")
+    )
     (directory / "gate").touch()
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    return subprocess.check_output([*torchrun, "train.py", ".", "restart"], cwd=directory, text=True)[:72]
+    return subprocess.check_output(
+        [*torchrun, "train.py", ".", "restart"], cwd=directory, text=True
+    )[:72]
 
 
 class Job:
     """A job on two hosts whose command differs from a torchrun command only in its first word."""
 
-    def __init__(self, sandbox: Sandbox, hosts: list[Host], mode: str, form: str, *, shared: bool = True) -> None:
-        self.sandbox, self.hosts, self.mode, self.form, self.shared = sandbox, hosts, mode, form, shared
+    def __init__(
+        self, sandbox: Sandbox, hosts: list[Host], mode: str, form: str, *, shared: bool = True
+    ) -> None:
+        self.sandbox, self.hosts, self.mode, self.form, self.shared = (
+            sandbox,
+            hosts,
+            mode,
+            form,
+            shared,
+        )
         sandbox.script("train.py", SCRIPT)
         (sandbox.directory / "checkpoints").mkdir()
 
-    def start(self, rank: int, disk: str, script: str = "train.py", *, extra: Sequence[str] = ()) -> Command:
+    def start(
+        self, rank: int, disk: str, script: str = "train.py", *, extra: Sequence[str] = ()
+    ) -> Command:
         first = self.hosts[0].address
         forms = {
             "static": [f"--master-addr={first}", f"--node-rank={rank}"],
@@ -109,14 +128,21 @@ class Job:
         }
         flags = ["--ring"] if self.mode == "ring" else []
         command = "run", "--nnodes=2", *forms[self.form], *flags, *extra, script, ".", self.mode
-        return self.sandbox.start(*command, env=env, wrap=(*self.hosts[rank].wrap, *(() if self.shared else PRIVATE)))
+        return self.sandbox.start(
+            *command, env=env, wrap=(*self.hosts[rank].wrap, *(() if self.shared else PRIVATE))
+        )
 
     def steps(self) -> list[int]:
         file = self.sandbox.directory / "steps"
         return list(map(int, file.read_text().split())) if file.exists() else []
 
     def wait_at_gate(self, *nodes: Command) -> None:
-        until(lambda: self.steps().count(LOST_AT) == 2 or any(n.process.poll() is not None for n in nodes), "the gate")
+        until(
+            lambda: (
+                self.steps().count(LOST_AT) == 2 or any(n.process.poll() is not None for n in nodes)
+            ),
+            "the gate",
+        )
         assert self.steps().count(LOST_AT) == 2, "\n\n".join(node.shown for node in nodes)
 
     def processes_on(self, disk: str) -> list[int]:
@@ -157,7 +183,8 @@ def test_replacement_joins_the_run_of_the_survivor(
     assert ("does not share the checkpoint directory" in first.shown + survivor.shown) != shared
     job.destroy("first")
     sandbox.open("gate")
-    # With a stale DNS entry, the survivor finds the new broker only after the replacement has submitted a run.
+    # With a stale DNS entry, the survivor finds the new broker only after the replacement has
+    # submitted a run.
     if form == "static":
         job.signal("survivor", signal.SIGSTOP)
     replacement = job.start(0, "replacement")
@@ -168,10 +195,14 @@ def test_replacement_joins_the_run_of_the_survivor(
     nodes = replacement, survivor
     until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
+        [reference]
+    ] * 2
     steps = job.steps()
     assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
-    assert all("goodput: unknown" in node.shown for node in nodes), "\n\n".join(node.shown for node in nodes)
+    assert all("goodput: unknown" in node.shown for node in nodes), "\n\n".join(
+        node.shown for node in nodes
+    )
     assert not re.search(r"\b(ERROR|WARNING)\b|\[(error|warning)", survivor.shown), survivor.shown
     env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-replacement"}
     status = sandbox.start("status", "--json", env=env, wrap=hosts[0].wrap)
@@ -181,7 +212,9 @@ def test_replacement_joins_the_run_of_the_survivor(
 
 
 @pytest.mark.slow
-def test_replacement_with_another_script_does_not_join_the_run(sandbox: Sandbox, hosts: list[Host]) -> None:
+def test_replacement_with_another_script_does_not_join_the_run(
+    sandbox: Sandbox, hosts: list[Host]
+) -> None:
     job = Job(sandbox, hosts, "restart", "static", shared=False)
     first, survivor = job.start(0, "first"), job.start(1, "survivor")
     job.wait_at_gate(first, survivor)
@@ -200,9 +233,13 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     sandbox: Sandbox, network: Hosts, hosts: list[Host]
 ) -> None:
     job = Job(sandbox, hosts, "restart", "c10d")
-    # Each node waits at the step in its own file, so the test decides which side reaches a checkpoint.
+    # Each node waits at the step in its own file, so the test decides which side reaches a
+    # checkpoint.
     gate = f'step == {LOST_AT} and not os.path.exists(f"{{out}}/gate")'
-    sandbox.script("train.py", SCRIPT.replace(gate, 'step >= int(os.readlink(os.environ["REKNIT_HOME"] + ".limit"))'))
+    sandbox.script(
+        "train.py",
+        SCRIPT.replace(gate, 'step >= int(os.readlink(os.environ["REKNIT_HOME"] + ".limit"))'),
+    )
 
     def hold(step: int, *disks: str) -> None:
         for disk in disks:
@@ -215,8 +252,13 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
         return [one.manifest.step for one in listed if one.manifest]
 
     hold(LOST_AT, "first", "survivor")
-    # No checkpoint may be in progress at the partition, because both sides would repeat it after their first step.
-    elastic = ["--nnodes=1:2", "--unresponsive-timeout=10", f"--checkpoint-every-steps={LOST_AT + 10}"]
+    # No checkpoint may be in progress at the partition, because both sides would repeat it after
+    # their first step.
+    elastic = [
+        "--nnodes=1:2",
+        "--unresponsive-timeout=10",
+        f"--checkpoint-every-steps={LOST_AT + 10}",
+    ]
     first, survivor = job.start(0, "first", extra=elastic), job.start(1, "survivor", extra=elastic)
     job.wait_at_gate(first, survivor)
 
@@ -228,7 +270,10 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     hosts[0] = dataclasses.replace(spare, address=hosts[0].address)
     hold(LOST_AT + 5, "survivor", "replacement")
     nodes = job.start(0, "replacement", extra=elastic), survivor
-    until(lambda: LOST_AT + 5 in job.steps() or any(n.process.poll() is not None for n in nodes), "the new side")
+    until(
+        lambda: LOST_AT + 5 in job.steps() or any(n.process.poll() is not None for n in nodes),
+        "the new side",
+    )
 
     hold(LOST_AT + 15, "first")
     assert first.wait(120) == 1, first.shown
@@ -259,11 +304,17 @@ def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
     nodes.append(job.start(1, "new1", extra=flags))
 
     until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
-    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in (*nodes, old))
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
+    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(
+        node.shown for node in (*nodes, old)
+    )
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
+        [reference]
+    ] * 2
     assert job.steps().count(0) == 2
     assert not any("weights" in line for line in old.out)
-    assert not any("checkpoint-failed" in node.shown for node in nodes), "\n\n".join(node.shown for node in nodes)
+    assert not any("checkpoint-failed" in node.shown for node in nodes), "\n\n".join(
+        node.shown for node in nodes
+    )
 
 
 @pytest.mark.slow
@@ -275,12 +326,18 @@ def test_job_continues_if_the_only_surviving_agent_was_restarted(
     first, survivor = job.start(0, "first", extra=flags), job.start(1, "survivor", extra=flags)
     job.wait_at_gate(first, survivor)
     job.destroy("first")
-    (agent,) = (child for child in psutil.Process(survivor.pid).children() if "reknit.worker.agent" in child.cmdline())
+    (agent,) = (
+        child
+        for child in psutil.Process(survivor.pid).children()
+        if "reknit.worker.agent" in child.cmdline()
+    )
     agent.kill()
     survivor.until("restarting it")
     sandbox.open("gate")
     replacement = job.start(0, "replacement", extra=flags)
     nodes = replacement, survivor
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [[reference]] * 2
+    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
+        [reference]
+    ] * 2
     assert job.steps().count(0) == 2

@@ -40,7 +40,9 @@ def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
     env = sandbox.env | {"PYTHONPATH": str(package.parent)}
     run = sandbox.start("run", "--job", "t", "--max-restarts", "0", "train.py", env=env)
     run.until(READY)
-    assert "reknit.State" in sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2).shown
+    assert (
+        "reknit.State" in sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2).shown
+    )
     package.write_text("VERSION = 22")
     sandbox.call("restart", "--job", "t")
     assert run.wait() == 0, run.shown
@@ -131,7 +133,9 @@ print("sum", state.total)
 
 def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
     sandbox.script("train.py", TRAINER)
-    run = sandbox.start("run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py")
+    run = sandbox.start(
+        "run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py"
+    )
     run.until("step 105.")
     assert "Trainer" in sandbox.call("restart", "--job", "t", "--skip-steps", "490", code=2).shown
     sandbox.call("restart", "--job", "t", "--rollback-to", "100")

@@ -1,4 +1,6 @@
-"""A restarted rank comes from a standby process, and sees what the same rank sees under torchrun."""
+"""A restarted rank comes from a standby process, and sees what the same rank sees under
+torchrun.
+"""
 
 from __future__ import annotations
 
@@ -61,10 +63,15 @@ def environment(sandbox: Sandbox) -> dict[str, str]:
     (installed / "seeded.py").write_text("import random; random.random()")
     sandbox.script("sibling.py", "")
     sandbox.script("train.py", SCRIPT)
-    return sandbox.env | {"PYTHONPATH": f"{installed}:{os.environ.get('PYTHONPATH', '')}", "OUT": "reknit"}
+    return sandbox.env | {
+        "PYTHONPATH": f"{installed}:{os.environ.get('PYTHONPATH', '')}",
+        "OUT": "reknit",
+    }
 
 
-def ranks(sandbox: Sandbox, job: Command, attempt: int, size: int, out: str = "reknit") -> list[dict[str, Any]]:
+def ranks(
+    sandbox: Sandbox, job: Command, attempt: int, size: int, out: str = "reknit"
+) -> list[dict[str, Any]]:
     files = [sandbox.directory / f"{out}-{attempt}-{size}-{rank}" for rank in range(size)]
 
     def have_started() -> bool:
@@ -78,7 +85,9 @@ def ranks(sandbox: Sandbox, job: Command, attempt: int, size: int, out: str = "r
 
 def wait_until_ready(sandbox: Sandbox) -> None:
     def are_ready() -> bool:
-        return {node["standbys"] for node in sandbox.json("status")["nodes"] if node["up"]} == {"ready"}
+        return {node["standbys"] for node in sandbox.json("status")["nodes"] if node["up"]} == {
+            "ready"
+        }
 
     until(are_ready, "the standbys", TIMEOUT, 0.5)
 
@@ -89,20 +98,31 @@ def finish(sandbox: Sandbox, job: Command) -> None:
     sandbox.assert_no_processes()
 
 
-def test_restarted_ranks_see_what_they_see_under_torchrun(sandbox: Sandbox, environment: dict[str, str]) -> None:
+def test_restarted_ranks_see_what_they_see_under_torchrun(
+    sandbox: Sandbox, environment: dict[str, str]
+) -> None:
     command = [*torchrun(2), "train.py", "--x"]
-    sandbox.commands.append(peer := Command(sandbox, command, environment | {"OUT": "torchrun"}, subprocess.PIPE))
+    sandbox.commands.append(
+        peer := Command(sandbox, command, environment | {"OUT": "torchrun"}, subprocess.PIPE)
+    )
     expected = [rank["seen"] for rank in ranks(sandbox, peer, 0, 2, "torchrun")]
     assert peer.wait(TIMEOUT) == 0, peer.shown
     job = sandbox.start("run", "--nproc-per-node=2", "train.py", "--x", env=environment)
     running = ranks(sandbox, job, 0, 2)
-    assert [(rank["seen"], rank["preloaded"]) for rank in running] == [(seen, []) for seen in expected]
+    assert [(rank["seen"], rank["preloaded"]) for rank in running] == [
+        (seen, []) for seen in expected
+    ]
     job.until(READY)
     for attempt in (1, 2):
         standbys = set(sandbox.pids("reknit standby"))
         if attempt == 2:  # A standby that dies is replaced.
             os.kill(killed := standbys.pop(), signal.SIGKILL)
-            until(lambda: len(set(sandbox.pids("reknit standby")) - {killed}) == 2, "a new standby", TIMEOUT, 0.2)
+            until(
+                lambda: len(set(sandbox.pids("reknit standby")) - {killed}) == 2,
+                "a new standby",
+                TIMEOUT,
+                0.2,
+            )
             wait_until_ready(sandbox)
             standbys = set(sandbox.pids("reknit standby"))
         os.kill(running[1]["pid"], signal.SIGKILL)
@@ -115,7 +135,9 @@ def test_restarted_ranks_see_what_they_see_under_torchrun(sandbox: Sandbox, envi
     finish(sandbox, job)
 
 
-def test_standby_is_not_used_with_another_world_size(sandbox: Sandbox, environment: dict[str, str]) -> None:
+def test_standby_is_not_used_with_another_world_size(
+    sandbox: Sandbox, environment: dict[str, str]
+) -> None:
     flags = "run", "--job=resized", "--nnodes=1:2", f"--last-call={TIMEOUT}"
     job = sandbox.start(*flags, "--node=a", "train.py", env=environment)
     until(lambda: sandbox.pids("reknit worker resized/a-0"), "the first node", TIMEOUT, 0.2)
@@ -124,12 +146,18 @@ def test_standby_is_not_used_with_another_world_size(sandbox: Sandbox, environme
     job.until(READY)
     lost.signal(signal.SIGKILL)
     (rank,) = ranks(sandbox, job, 1, 1)
-    assert (rank["seen"]["package"]["WORLD_SIZE"], rank["seen"]["before"], rank["preloaded"]) == ("1", None, [])
+    assert (rank["seen"]["package"]["WORLD_SIZE"], rank["seen"]["before"], rank["preloaded"]) == (
+        "1",
+        None,
+        [],
+    )
     assert rank["hash"] == before[0]["hash"]
     finish(sandbox, job)
 
 
-def test_planned_resizes_use_standbys_for_the_new_ranks(sandbox: Sandbox, environment: dict[str, str]) -> None:
+def test_planned_resizes_use_standbys_for_the_new_ranks(
+    sandbox: Sandbox, environment: dict[str, str]
+) -> None:
     sandbox.script("train.py", SCRIPT.replace('os.environ["BY_SCRIPT"] = os.environ["RANK"]', ""))
     flags = "run", "--job=resized", "--nnodes=1:2", "--last-call=0"
     job = sandbox.start(*flags, "--node=a", "train.py", env=environment)
@@ -137,7 +165,10 @@ def test_planned_resizes_use_standbys_for_the_new_ranks(sandbox: Sandbox, enviro
 
     def assert_prepared(size: int) -> None:
         started = ranks(sandbox, job, 0, size)
-        seen = [(rank["seen"]["package"]["RANK"], rank["seen"]["package"]["WORLD_SIZE"]) for rank in started]
+        seen = [
+            (rank["seen"]["package"]["RANK"], rank["seen"]["package"]["WORLD_SIZE"])
+            for rank in started
+        ]
         assert seen == [(str(rank), str(size)) for rank in range(size)]
         assert [rank["preloaded"] for rank in started] == [["torch", "eager"]] * size
         for file in sandbox.directory.glob("reknit-0-*"):
@@ -159,7 +190,9 @@ def test_standby_imports_torch_itself_if_the_script_configures_it(
     sandbox: Sandbox, environment: dict[str, str]
 ) -> None:
     """The script also compiles a function, which imports modules while torch is tracing."""
-    script = SCRIPT.replace("import torch,", 'os.environ["OMP_NUM_THREADS"] = "2"\nimport torch,').replace(
+    script = SCRIPT.replace(
+        "import torch,", 'os.environ["OMP_NUM_THREADS"] = "2"\nimport torch,'
+    ).replace(
         "seen = {",
         'torch.compile(torch.sin, backend="aot_eager")(torch.ones(1))\nseen = {"threads": torch.get_num_threads(),',
     )
@@ -175,7 +208,9 @@ def test_standby_imports_torch_itself_if_the_script_configures_it(
     finish(sandbox, job)
 
 
-def test_import_that_fails_in_a_standby_is_left_to_the_script(sandbox: Sandbox, environment: dict[str, str]) -> None:
+def test_import_that_fails_in_a_standby_is_left_to_the_script(
+    sandbox: Sandbox, environment: dict[str, str]
+) -> None:
     sandbox.open("fail-in-standby")
     job = sandbox.start("run", "train.py", env=environment)
     job.until("a standby process cannot import eager: KeyError: 'MASTER_PORT'")
@@ -187,7 +222,10 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(sandbox: Sandbox, 
 
 @pytest.mark.parametrize(
     ("setting", "message"),
-    [({"REKNIT_PRELOAD": "0"}, ""), ({"REKNIT_MEMORY_LIMIT": "64"}, "standby processes are turned off")],
+    [
+        ({"REKNIT_PRELOAD": "0"}, ""),
+        ({"REKNIT_MEMORY_LIMIT": "64"}, "standby processes are turned off"),
+    ],
 )
 def test_standbys_can_be_off(
     sandbox: Sandbox, environment: dict[str, str], setting: dict[str, str], message: str
@@ -196,7 +234,9 @@ def test_standbys_can_be_off(
     (first,) = ranks(sandbox, job, 0, 1)
     if message:
         job.until(message)
-    until(lambda: sandbox.json("status")["nodes"][0]["standbys"] == "off", "the status", TIMEOUT, 0.5)
+    until(
+        lambda: sandbox.json("status")["nodes"][0]["standbys"] == "off", "the status", TIMEOUT, 0.5
+    )
     os.kill(first["pid"], signal.SIGKILL)
     assert "eager" not in ranks(sandbox, job, 1, 1)[0]["preloaded"]
     finish(sandbox, job)

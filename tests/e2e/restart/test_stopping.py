@@ -1,4 +1,6 @@
-"""After a failure, the other ranks stop quickly, and their successors start only when they have gone."""
+"""After a failure, the other ranks stop quickly, and their successors start only when they have
+gone.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ def test_blocked_rank_is_killed_while_another_rank_runs_its_handler(sandbox: San
 
 @pytest.fixture
 def freeze() -> Iterator[Callable[[int], Callable[[], object]]]:
-    """Provide a function that makes a process outlast SIGKILL, and returns the function that lets it exit."""
+    """Provide a function that makes a process outlast SIGKILL, and returns the function that lets
+    it exit.
+    """
     if not os.access(FREEZER / "cgroup.procs", os.W_OK):
         pytest.skip("needs write access to the freezer of cgroup v1")
     groups: list[Path] = []
@@ -108,4 +112,7 @@ def test_node_stays_and_waits_when_a_killed_rank_and_a_child_are_slow_to_exit(
     time.sleep(2)
     thaw_child()
     assert job.wait() == 0, job.shown
-    assert [(sandbox.directory / f"overlaps-{rank}").read_text() for rank in range(2)] == ["[]", "[]"]
+    assert [(sandbox.directory / f"overlaps-{rank}").read_text() for rank in range(2)] == [
+        "[]",
+        "[]",
+    ]

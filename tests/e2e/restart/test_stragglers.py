@@ -31,7 +31,11 @@ def test_slow_rank_is_named_with_its_node_and_stack(sandbox: Sandbox) -> None:
     node = sandbox.start("run", "--job", "slow", "--node", "a", "--nproc-per-node", "3", script)
     until(lambda: "in load_batch" in node.shown, "the stack of the slow rank", TIMEOUT + 60)
     assert "straggler: rank 1 on a is slow" in node.shown
-    (alert,) = (alert for alert in sandbox.json("status", "--job", "slow")["alerts"] if alert["alert"] == "straggler")
+    (alert,) = (
+        alert
+        for alert in sandbox.json("status", "--job", "slow")["alerts"]
+        if alert["alert"] == "straggler"
+    )
     assert "also slow" not in alert["reason"]
     sandbox.open("finish")
     assert node.wait(TIMEOUT) == 0, node.shown

@@ -1,6 +1,7 @@
 """TensorFlow's MultiWorkerMirroredStrategy under `reknit run --tf-config`.
 
-`make test-tensorflow` installs TensorFlow into a separate environment and sets TENSORFLOW_PYTHON to its interpreter.
+`make test-tensorflow` installs TensorFlow into a separate environment and sets TENSORFLOW_PYTHON to
+its interpreter.
 """
 
 from __future__ import annotations
@@ -18,15 +19,21 @@ SCRIPT = Path(__file__).parents[2] / "support" / "torchrun_scripts" / "tensorflo
 PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")
 
 pytestmark = [
-    pytest.mark.skipif(not PYTHON, reason="needs TensorFlow: run `make test-tensorflow`, or set TENSORFLOW_PYTHON"),
+    pytest.mark.skipif(
+        not PYTHON, reason="needs TensorFlow: run `make test-tensorflow`, or set TENSORFLOW_PYTHON"
+    ),
 ]
 
 
 def train(sandbox: Sandbox, job: str, **variables: str) -> list[dict[str, Any]]:
     """Train with two ranks and return the result of each rank."""
     env = sandbox.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
-    run = sandbox.call("run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env)
-    return [json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")]
+    run = sandbox.call(
+        "run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env
+    )
+    return [
+        json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")
+    ]
 
 
 def test_mirrored_strategy_has_same_result_when_rank_is_killed(sandbox: Sandbox) -> None:

@@ -1,4 +1,6 @@
-"""Real jobs that meet an outage, a hang outside collectives, or the loss of a node that they need."""
+"""Real jobs that meet an outage, a hang outside collectives, or the loss of a node that they
+need.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +41,13 @@ def test_stuck_after_restarts_ranks_that_hang_outside_collectives(sandbox: Sandb
 
 def test_ranks_keep_running_while_a_needed_node_is_suspended(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    nodes = [job.start_node("--nnodes=2", f"--node={name}", "--unresponsive-timeout=1") for name in "ab"]
+    nodes = [
+        job.start_node("--nnodes=2", f"--node={name}", "--unresponsive-timeout=1") for name in "ab"
+    ]
     job.ranks(0, 2)
-    (agent,) = (one for one in psutil.Process(nodes[1].pid).children() if "agent" in " ".join(one.cmdline()))
+    (agent,) = (
+        one for one in psutil.Process(nodes[1].pid).children() if "agent" in " ".join(one.cmdline())
+    )
     agent.suspend()
     nodes[0].until("heartbeats-missed")
     agent.resume()
@@ -51,7 +57,14 @@ def test_ranks_keep_running_while_a_needed_node_is_suspended(sandbox: Sandbox) -
 
 def test_job_saves_and_exits_when_a_needed_node_stays_unresponsive(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SCRIPT.format(steps=10**6, fault="pass"))
-    flags = ("run", "--job", JOB, "--nnodes=2", "--unresponsive-timeout=1", "--rdzv-conf=join_timeout=30")
+    flags = (
+        "run",
+        "--job",
+        JOB,
+        "--nnodes=2",
+        "--unresponsive-timeout=1",
+        "--rdzv-conf=join_timeout=30",
+    )
     survivor = sandbox.start(*flags, "--node=a", "train.py")
     survivor.until("waiting for 1 more node")
     other = sandbox.start(*flags, "--node=b", "train.py")

@@ -62,7 +62,17 @@ def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", WITHOUT_STATE)
 
     def start(node: str) -> Command:
-        flags = "--nnodes", "1:4", "--last-call", "0", "--max-restarts", "0", "--grow-after", "0", "--no-preload"
+        flags = (
+            "--nnodes",
+            "1:4",
+            "--last-call",
+            "0",
+            "--max-restarts",
+            "0",
+            "--grow-after",
+            "0",
+            "--no-preload",
+        )
         return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
 
     first = start("a")
@@ -93,7 +103,15 @@ def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandb
     script = sandbox.script("train.py", WITH_STATE)
 
     def start(node: str) -> Command:
-        flags = "--nnodes", "1,3", "--last-call", "300", "--no-preload", "--checkpoint-every-steps", "100000"
+        flags = (
+            "--nnodes",
+            "1,3",
+            "--last-call",
+            "300",
+            "--no-preload",
+            "--checkpoint-every-steps",
+            "100000",
+        )
         return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
 
     first = start("a")
@@ -112,7 +130,9 @@ def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandb
 
 
 def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
-    """The remaining rank restores the snapshot and fails, so the job saves that snapshot when its wait times out."""
+    """The remaining rank restores the snapshot and fails, so the job saves that snapshot when its
+    wait times out.
+    """
     script = sandbox.script("train.py", WITH_STATE + "    assert size == 3\n")
     directory = str(script.parent / "checkpoints")
 
@@ -130,7 +150,9 @@ def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
     for node in (first, spare):
         assert node.wait(TIMEOUT) == 69, node.shown
     manifests = [one.manifest for one in list_checkpoints(directory, JOB)]
-    assert [(manifest.step >= 4, manifest.workers) for manifest in manifests] == [(True, 3)], first.shown
+    assert [(manifest.step >= 4, manifest.workers) for manifest in manifests] == [(True, 3)], (
+        first.shown
+    )
 
 
 def test_scaled_job_returns_when_its_first_optimizer_step_fails(sandbox: Sandbox) -> None:

@@ -1,4 +1,7 @@
-"""Resized jobs with a constant global batch. The reference is the script without reknit, under torchrun."""
+"""Resized jobs with a constant global batch.
+
+The reference is the script without reknit, under torchrun.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,13 @@ from support.timeouts import TIMEOUT
 SCRIPT = "constant_batch"
 
 
-def train(sandbox: Sandbox, forms: str, ranks: int, stop: int | None = None, **variables: str) -> Command:
+def train(
+    sandbox: Sandbox, forms: str, ranks: int, stop: int | None = None, **variables: str
+) -> Command:
     launcher = reknit_run(ranks, "--job=batch", "--max-restarts=0")
-    job = start(sandbox, launcher, SCRIPT, "actual", FORMS=forms, STOP=str(stop), **variables, **WITH_TORCH)
+    job = start(
+        sandbox, launcher, SCRIPT, "actual", FORMS=forms, STOP=str(stop), **variables, **WITH_TORCH
+    )
     job.wait(TIMEOUT)
     assert stop is None or "before stopping" in job.shown, job.shown
     return job
@@ -22,7 +29,9 @@ def train(sandbox: Sandbox, forms: str, ranks: int, stop: int | None = None, **v
 
 def assert_matches_torchrun(sandbox: Sandbox, forms: str) -> None:
     run(sandbox, torchrun(1), SCRIPT, "expected", FORMS=forms, REFERENCE="1")
-    actual, expected = (torch.load(sandbox.directory / f"{name}.pt") for name in ("actual", "expected"))
+    actual, expected = (
+        torch.load(sandbox.directory / f"{name}.pt") for name in ("actual", "expected")
+    )
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-9)
 
 
@@ -35,7 +44,9 @@ def assert_matches_torchrun(sandbox: Sandbox, forms: str) -> None:
         pytest.param("fabric", [(2, 7), (1, None)], id="fabric"),
     ],
 )
-def test_resizes_give_weights_of_fixed_size(sandbox: Sandbox, forms: str, attempts: list[tuple[int, int]]) -> None:
+def test_resizes_give_weights_of_fixed_size(
+    sandbox: Sandbox, forms: str, attempts: list[tuple[int, int]]
+) -> None:
     for number, (ranks, stop) in enumerate(attempts):
         job = train(sandbox, forms, ranks, stop)
         assert not number or "the world size changed" in job.shown, job.shown
@@ -54,4 +65,7 @@ def test_short_update_of_running_counter_is_discarded(sandbox: Sandbox) -> None:
 
 def test_parameters_that_differ_between_ranks_keep_size(sandbox: Sandbox) -> None:
     train(sandbox, "unsynchronized", 2, 2)
-    assert "(usable: 2), because parameters or optimizer states differ" in train(sandbox, "unsynchronized", 1).shown
+    assert (
+        "(usable: 2), because parameters or optimizer states differ"
+        in train(sandbox, "unsynchronized", 1).shown
+    )

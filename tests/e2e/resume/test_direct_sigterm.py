@@ -10,21 +10,35 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from support.agents import until
-from support.launcher_comparison import reknit_run, result_line, run, run_in_sequence, start, torchrun
+from support.launcher_comparison import (
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+    torchrun,
+)
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
-LAUNCHER = reknit_run(2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}", "--unresponsive-timeout=3")
+LAUNCHER = reknit_run(
+    2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}", "--unresponsive-timeout=3"
+)
 
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
-    outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_signaled": {}})
+    outcomes = run_in_sequence(
+        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_signaled": {}}
+    )
     return outcomes["state_signaled"].result
 
 
 def signal_in_step_7(
-    sandbox: Sandbox, targets: Callable[[], Iterable[int]], number: int = signal.SIGTERM, **variables: str
+    sandbox: Sandbox,
+    targets: Callable[[], Iterable[int]],
+    number: int = signal.SIGTERM,
+    **variables: str,
 ) -> Command:
     job = start(sandbox, LAUNCHER, "state_signaled", "", WAIT="1", **WITH_TORCH, **variables)
     until(lambda: len(list(sandbox.directory.glob("waiting-*"))) == 2, "step 7", TIMEOUT)
@@ -36,10 +50,14 @@ def signal_in_step_7(
 
 
 def assert_no_step_was_repeated(sandbox: Sandbox) -> None:
-    assert (sandbox.directory / "steps-0").read_text().split() == [str(step) for step in range(1, 41)]
+    assert (sandbox.directory / "steps-0").read_text().split() == [
+        str(step) for step in range(1, 41)
+    ]
 
 
-def test_job_resumes_at_the_same_step_when_every_process_is_signaled(sandbox: Sandbox, expected: str) -> None:
+def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
+    sandbox: Sandbox, expected: str
+) -> None:
     job = signal_in_step_7(sandbox, sandbox.processes)
     assert job.wait(TIMEOUT) != 0, job.shown
     assert "saved step 10" in job.shown
@@ -49,19 +67,30 @@ def test_job_resumes_at_the_same_step_when_every_process_is_signaled(sandbox: Sa
 
 
 @pytest.mark.parametrize("handler", ["", "1"])
-def test_one_rank_receives_its_signal_after_all_ranks_have_saved(sandbox: Sandbox, expected: str, handler: str) -> None:
-    job = signal_in_step_7(sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), HANDLER=handler)
+def test_one_rank_receives_its_signal_after_all_ranks_have_saved(
+    sandbox: Sandbox, expected: str, handler: str
+) -> None:
+    job = signal_in_step_7(
+        sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), HANDLER=handler
+    )
     assert job.wait(TIMEOUT) == 0, job.shown
     assert result_line(job.out) == expected
     assert "saved step 10" in job.shown
-    assert (job.shown.count("HANDLED"), "resuming" in job.shown) == ((1, False) if handler else (0, True))
+    assert (job.shown.count("HANDLED"), "resuming" in job.shown) == (
+        (1, False) if handler else (0, True)
+    )
     assert_no_step_was_repeated(sandbox)
 
 
 def test_rank_that_is_blocked_in_a_collective_is_stopped_without_the_grace_period(
     sandbox: Sandbox, expected: str
 ) -> None:
-    """Rank 1 is suspended, so rank 0 blocks. Its loader keeps the connection open even after rank 1 is killed."""
-    job = signal_in_step_7(sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), signal.SIGSTOP)
+    """Rank 1 is suspended, so rank 0 blocks.
+
+    Its loader keeps the connection open even after rank 1 is killed.
+    """
+    job = signal_in_step_7(
+        sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), signal.SIGSTOP
+    )
     assert job.wait(TIMEOUT) == 0, job.shown
     assert result_line(job.out) == expected

@@ -9,24 +9,40 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, run_with_kill, torchrun
+from support.launcher_comparison import (
+    Outcome,
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    run_with_kill,
+    torchrun,
+)
 from support.launchers import WITH_TORCH, Sandbox
 
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {"horovod_plain": {"DDP": "1"}, "horovod_elastic": {}, "horovod_mnist_elastic": {"EXACT": "1"}}
+    scripts = {
+        "horovod_plain": {"DDP": "1"},
+        "horovod_elastic": {},
+        "horovod_mnist_elastic": {"EXACT": "1"},
+    }
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
 
 
 @pytest.fixture(scope="module")
 def under_reknit(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     scripts = {"horovod_mnist_plain": {}, "horovod_plain": {}, "horovod_collectives": {}}
-    return run_in_sequence(tmp_path_factory.mktemp("reknit"), reknit_run(2, "--max-restarts=0"), scripts)
+    return run_in_sequence(
+        tmp_path_factory.mktemp("reknit"), reknit_run(2, "--max-restarts=0"), scripts
+    )
 
 
 def assert_trained(directory: Path, output: str) -> None:
-    """Require that both ranks have the same weights, and that they classify far better than the 10 % of a guess."""
+    """Require that both ranks have the same weights, and that they classify far better than the 10
+    % of a guess.
+    """
     first, second = (torch.load(directory / f"weights-{rank}.pt") for rank in range(2))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert float(re.findall(r"RESULT accuracy=(\S+)", output)[-1]) > 0.5, output
@@ -37,9 +53,13 @@ def test_plain_mnist_example_trains(under_reknit: dict[str, Outcome]) -> None:
     assert_trained(outcome.out, (outcome.directory / "stdout-0").read_text())
 
 
-def test_plain_script_matches_ddp(under_reknit: dict[str, Outcome], under_torchrun: dict[str, Outcome]) -> None:
+def test_plain_script_matches_ddp(
+    under_reknit: dict[str, Outcome], under_torchrun: dict[str, Outcome]
+) -> None:
     for name in ("weights-0.pt", "weights-1.pt"):
-        actual, expected = (torch.load(job["horovod_plain"].out / name) for job in (under_reknit, under_torchrun))
+        actual, expected = (
+            torch.load(job["horovod_plain"].out / name) for job in (under_reknit, under_torchrun)
+        )
         torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
 
 
@@ -48,9 +68,13 @@ def test_collectives_return_documented_results(under_reknit: dict[str, Outcome])
     assert under_reknit["horovod_collectives"].result == "RESULT passed"
 
 
-def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(sandbox: Sandbox) -> None:
+def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_killed(
+    sandbox: Sandbox,
+) -> None:
     """The example resumes an epoch at its first batch, so the warning is correct."""
-    shown = run(sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18", **WITH_TORCH).shown
+    shown = run(
+        sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18", **WITH_TORCH
+    ).shown
     assert_trained(sandbox.directory / "actual", shown)
     assert "differs" in shown, shown
 
@@ -66,18 +90,43 @@ def test_elastic_mnist_example_resumes_exactly_with_documented_changes(
 def test_elastic_script_matches_torchrun_when_rank_is_killed(
     sandbox: Sandbox, under_torchrun: dict[str, Outcome]
 ) -> None:
-    """The kill is in the second call of the elastic function, so the restarted ranks must skip the first call."""
-    shown = run_with_kill(sandbox, "horovod_elastic", under_torchrun["horovod_elastic"], kill_at=10).shown
+    """The kill is in the second call of the elastic function, so the restarted ranks must skip the
+    first call.
+    """
+    shown = run_with_kill(
+        sandbox, "horovod_elastic", under_torchrun["horovod_elastic"], kill_at=10
+    ).shown
     assert shown.count("epoch=0 batch=0") == 2, shown
-    # If rank 0 is stopped before it records step 10, the job resumes one commit earlier to have a step to verify.
-    assert (shown.count("epoch=1 batch=3"), shown.count("epoch=1 batch=2")) in {(2, 0), (0, 2)}, shown
+    # If rank 0 is stopped before it records step 10, the job resumes one commit earlier to have a
+    # step to verify.
+    assert (shown.count("epoch=1 batch=3"), shown.count("epoch=1 batch=2")) in {(2, 0), (0, 2)}, (
+        shown
+    )
     assert "RESET" not in shown
 
 
 def test_elastic_script_calls_reset_callbacks_when_world_size_changes(sandbox: Sandbox) -> None:
-    """Two ranks fail, and one rank resumes from their checkpoint. It needs two steps for each of their steps."""
-    flags = ["--job", "digits", "--checkpoint-dir", "checkpoints", "--checkpoint-every-steps=1", "--max-restarts=0"]
-    run(sandbox, reknit_run(2, *flags), "horovod_elastic", "actual", code=1, KILL_AT="10", **WITH_TORCH)
+    """Two ranks fail, and one rank resumes from their checkpoint.
+
+    It needs two steps for each of their steps.
+    """
+    flags = [
+        "--job",
+        "digits",
+        "--checkpoint-dir",
+        "checkpoints",
+        "--checkpoint-every-steps=1",
+        "--max-restarts=0",
+    ]
+    run(
+        sandbox,
+        reknit_run(2, *flags),
+        "horovod_elastic",
+        "actual",
+        code=1,
+        KILL_AT="10",
+        **WITH_TORCH,
+    )
     manifests = (sandbox.directory / "checkpoints" / "digits").glob("step-*/manifest.json")
     step = max(int(manifest.parent.name.split("-")[1]) for manifest in manifests)
     resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual")

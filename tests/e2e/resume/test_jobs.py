@@ -1,4 +1,7 @@
-"""Real jobs with `reknit.State`. The reference is the same script under torchrun, without failures."""
+"""Real jobs with `reknit.State`.
+
+The reference is the same script under torchrun, without failures.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,14 @@ import torch
 import reknit
 from support.agents import until
 from support.job_events import JobEvents
-from support.launcher_comparison import SCRIPTS, Outcome, result_line, run, run_in_sequence, torchrun
+from support.launcher_comparison import (
+    SCRIPTS,
+    Outcome,
+    result_line,
+    run,
+    run_in_sequence,
+    torchrun,
+)
 from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.restart_jobs import wait_for_worker_process
 from support.timeouts import TIMEOUT
@@ -32,7 +42,9 @@ def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ou
 @pytest.fixture(scope="module")
 def fsdp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     scripts = {"state_training": FSDP}
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)["state_training"]
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)[
+        "state_training"
+    ]
 
 
 def start(sandbox: Sandbox, *flags: str, **options: str) -> Command:
@@ -53,7 +65,9 @@ def steps(sandbox: Sandbox, rank: int = 0) -> list[dict]:
 
 def wait_for_step(sandbox: Sandbox, step: int, size: int) -> None:
     def reached() -> bool:
-        assert any(command.process.poll() is None for command in sandbox.commands), sandbox.commands[-1].shown
+        assert any(command.process.poll() is None for command in sandbox.commands), (
+            sandbox.commands[-1].shown
+        )
         return sum(record["size"] == size for record in steps(sandbox)) >= step
 
     until(reached, f"{step} steps with {size} ranks", TIMEOUT, 0.1)
@@ -67,50 +81,77 @@ def assert_checkpoint_has_final_weights(sandbox: Sandbox, step: int) -> None:
     torch.testing.assert_close(loaded["model"], expected, rtol=0, atol=0)
 
 
-def test_ddp_result_is_bitwise_identical_after_kills(sandbox: Sandbox, ddp_under_torchrun: dict[str, Outcome]) -> None:
-    # The kills fall in the middle of an accumulation, after the end of an epoch, and in the last step.
+def test_ddp_result_is_bitwise_identical_after_kills(
+    sandbox: Sandbox, ddp_under_torchrun: dict[str, Outcome]
+) -> None:
+    # The kills fall in the middle of an accumulation, after the end of an epoch, and in the last
+    # step.
     node = start(
-        sandbox, "--nproc-per-node=3", FAULTS="1:5:kill,0:9:kill,2:24:kill", SNAPSHOT_EVERY="1", ACCUMULATE="3"
+        sandbox,
+        "--nproc-per-node=3",
+        FAULTS="1:5:kill,0:9:kill,2:24:kill",
+        SNAPSHOT_EVERY="1",
+        ACCUMULATE="3",
     )
     assert result(node) == ddp_under_torchrun["state_training"].result
     assert "verified" in node.shown
     assert "differs" not in node.shown
     assert len(steps(sandbox)) <= 24 + 2 + 3 + 3, "a kill repeats only its own accumulation"
-    assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 4), "skipped batches were loaded"
+    assert len((sandbox.directory / "loaded-0").read_text().split()) <= 4 * (24 + 3 * 4), (
+        "skipped batches were loaded"
+    )
     assert_checkpoint_has_final_weights(sandbox, 24)
     sandbox.call("checkpoints", "verify", "--job", JOB)
     sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors")
     sandbox.assert_no_processes()
 
 
-def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(ddp_under_torchrun: dict[str, Outcome]) -> None:
+def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(
+    ddp_under_torchrun: dict[str, Outcome],
+) -> None:
     """The assertions are in the script."""
     assert ddp_under_torchrun["ordered_reduction"].result == "RESULT passed"
 
 
-def test_new_ddp_instance_with_restored_buckets_matches_stock_ddp(ddp_under_torchrun: dict[str, Outcome]) -> None:
+def test_new_ddp_instance_with_restored_buckets_matches_stock_ddp(
+    ddp_under_torchrun: dict[str, Outcome],
+) -> None:
     """The assertions are in the script."""
     assert ddp_under_torchrun["bucket_order"].result == "RESULT passed"
 
 
 def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
     expected = run(sandbox, [sys.executable], "state_loaders", "")
-    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1", **WITH_TORCH)
+    actual = run(
+        sandbox, [*REKNIT, "run", "--job", JOB], "state_loaders", "", KILL="1", **WITH_TORCH
+    )
     assert actual.out == expected.out != []
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
     assert "warning" not in actual.shown
     assert "Resume a stream without reading it again" in actual.shown
 
 
-def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(sandbox: Sandbox) -> None:
+def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(
+    sandbox: Sandbox,
+) -> None:
     expected = result_line(run(sandbox, [sys.executable], "state_loader_workers", "").out)
     kills = "11,15,20,24,26,35,39,49,70"  # In each loop, and in the first steps after another loop.
-    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_loader_workers", "", KILL_AT=kills, **WITH_TORCH)
+    actual = run(
+        sandbox,
+        [*REKNIT, "run", "--job", JOB],
+        "state_loader_workers",
+        "",
+        KILL_AT=kills,
+        **WITH_TORCH,
+    )
     assert result_line(actual.out) == expected, actual.shown
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == len(kills.split(","))
     assert "warning" not in actual.shown
-    assert actual.shown.count("loading and discarding") == 1, "only the loop with replay=True loads batches again"
-    # The first restart resumes after step 9 or 10. Its round starts at batch 8, and two batches are prefetched.
+    assert actual.shown.count("loading and discarding") == 1, (
+        "only the loop with replay=True loads batches again"
+    )
+    # The first restart resumes after step 9 or 10. Its round starts at batch 8, and two batches are
+    # prefetched.
     assert len((sandbox.directory / "loaded-persistent-1").read_text().split()) <= 12 + 2 - 8
 
 
@@ -123,16 +164,29 @@ def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) ->
 
 def test_code_between_loops_computes_same_values_after_restart(sandbox: Sandbox) -> None:
     expected = run(sandbox, [sys.executable], "state_phases", "")
-    actual = run(sandbox, [*REKNIT, "run", "--job", JOB], "state_phases", "", KILL_AT="16,22,29", **WITH_TORCH)
+    actual = run(
+        sandbox,
+        [*REKNIT, "run", "--job", JOB],
+        "state_phases",
+        "",
+        KILL_AT="16,22,29",
+        **WITH_TORCH,
+    )
     assert result_line(actual.out) == result_line(expected.out)
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 3
 
 
-def test_fsdp_resumes_from_other_node_when_node_is_lost(sandbox: Sandbox, fsdp_under_torchrun: Outcome) -> None:
-    """The snapshots that are due after steps 4 and 8 wait for the optimizer steps in steps 6 and 9."""
+def test_fsdp_resumes_from_other_node_when_node_is_lost(
+    sandbox: Sandbox, fsdp_under_torchrun: Outcome
+) -> None:
+    """The snapshots that are due after steps 4 and 8 wait for the optimizer steps in steps 6 and
+    9.
+    """
 
     def node(name: str) -> Command:
-        return start(sandbox, "--nnodes=2", "--node", name, FAULTS="1:11:pause", SNAPSHOT_EVERY="4", **FSDP)
+        return start(
+            sandbox, "--nnodes=2", "--node", name, FAULTS="1:11:pause", SNAPSHOT_EVERY="4", **FSDP
+        )
 
     first = node("a")
     wait_for_worker_process(sandbox, JOB, "a-0")
@@ -141,7 +195,9 @@ def test_fsdp_resumes_from_other_node_when_node_is_lost(sandbox: Sandbox, fsdp_u
     until((sandbox.directory / "pause-11").exists, "step 11", TIMEOUT)
     second.signal(signal.SIGKILL)
     assert result(first, node("c")) == fsdp_under_torchrun.result
-    assert [record["step"] for record in steps(sandbox)].count(1) == 1, "training started again from the beginning"
+    assert [record["step"] for record in steps(sandbox)].count(1) == 1, (
+        "training started again from the beginning"
+    )
     assert_checkpoint_has_final_weights(sandbox, 96)
     sandbox.assert_no_processes()
 
@@ -150,7 +206,13 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbo
     """The script has both a sharded model and a replicated critic."""
     samples = 2400
     # Batch normalization would reject a last batch of one sample.
-    options = {"FSDP": "1", "SAMPLES": str(samples), "EPOCHS": "1", "SLOW_UNTIL_SIZE": "4", "NORM": "LayerNorm"}
+    options = {
+        "FSDP": "1",
+        "SAMPLES": str(samples),
+        "EPOCHS": "1",
+        "SLOW_UNTIL_SIZE": "4",
+        "NORM": "LayerNorm",
+    }
     node = start(sandbox, "--nproc-per-node=3", "--node=a", **options)
     wait_for_step(sandbox, 3, size=3)
     sandbox.call("drain", "a-2", "--job", JOB)
@@ -159,8 +221,11 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbo
     result(node)
 
     assert [record["step"] for record in steps(sandbox)] == list(range(1, len(steps(sandbox)) + 1))
-    used = collections.Counter(sample for rank in range(4) for one in steps(sandbox, rank) for sample in one["samples"])
-    assert used == dict.fromkeys(range(samples), 1)  # The remainder is always a multiple of 4, so there is no padding.
+    used = collections.Counter(
+        sample for rank in range(4) for one in steps(sandbox, rank) for sample in one["samples"]
+    )
+    # The remainder is always a multiple of 4, so there is no padding.
+    assert used == dict.fromkeys(range(samples), 1)
     assert collections.Counter(line.strip() for line in node.out if "RESIZED" in line) == {
         "RESIZED 3 2": 2,
         "RESIZED 2 4": 4,

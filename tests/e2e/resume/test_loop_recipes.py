@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from support.documentation import recipe
-from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, torchrun
+from support.launcher_comparison import (
+    Outcome,
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    torchrun,
+)
 from support.launchers import WITH_TORCH, Sandbox
 
 ENDLESS = """
@@ -18,7 +25,9 @@ for batch in itertools.islice(endless(), max_steps):
 """
 PLAIN_LOOPS = {
     "Train for a number of steps": ENDLESS,
-    "Fetch batches with `next()`": "loader = DataLoader(dataset, 8, sampler=sampler, generator=torch.Generator())"
+    "Fetch batches with `next()`": (
+        "loader = DataLoader(dataset, 8, sampler=sampler, generator=torch.Generator())"
+    )
     + ENDLESS,
     "Resume a stream without reading it again": """
 for _ in range(4):
@@ -52,13 +61,17 @@ for _ in range(max_steps):
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {f"state_recipes:{index}": {"CODE": code} for index, code in enumerate(PLAIN_LOOPS.values())}
+    scripts = {
+        f"state_recipes:{index}": {"CODE": code} for index, code in enumerate(PLAIN_LOOPS.values())
+    }
     outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
     return dict(zip(PLAIN_LOOPS, outcomes.values(), strict=True))
 
 
 @pytest.mark.parametrize("heading", PLAIN_LOOPS)
-def test_recipe_resumes_exactly(sandbox: Sandbox, under_torchrun: dict[str, Outcome], heading: str) -> None:
+def test_recipe_resumes_exactly(
+    sandbox: Sandbox, under_torchrun: dict[str, Outcome], heading: str
+) -> None:
     """An epoch has five steps. The kill is in the third epoch, after the snapshot of step 12."""
     code = recipe("docs/how-to/state-recipes.md", heading)
     launcher = reknit_run(2, "--checkpoint-every-steps=6")

@@ -1,4 +1,6 @@
-"""The alert about a loss spike, the protected checkpoint and the printed rollback command, in real jobs."""
+"""The alert about a loss spike, the protected checkpoint and the printed rollback command, in real
+jobs.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,15 @@ def test_printed_command_undoes_the_spike_of_an_earlier_run(sandbox: Sandbox) ->
     first = run(sandbox, launcher, "loss_spike", "", STEPS="150", SPIKE_AT="70", **WITH_TORCH)
     assert "`reknit restart --job spiky --rollback-to " in first.shown
 
-    resumed = run(sandbox, [*launcher, "--resume=latest"], "loss_spike", "", STEPS="200", **WITH_TORCH)
+    resumed = run(
+        sandbox, [*launcher, "--resume=latest"], "loss_spike", "", STEPS="200", **WITH_TORCH
+    )
     assert result_line(resumed.out) != result_line(expected.out)
     (command,) = re.findall(r"`reknit (run .*--rollback-to.*)`", resumed.shown)
 
     repeated = sandbox.call(
-        *shlex.split(command), env=sandbox.env | {"STEPS": "200", "OMP_NUM_THREADS": "1", **WITH_TORCH}
+        *shlex.split(command),
+        env=sandbox.env | {"STEPS": "200", "OMP_NUM_THREADS": "1", **WITH_TORCH},
     )
     assert result_line(repeated.out) == result_line(expected.out)
     assert "the loss spiked" not in repeated.shown

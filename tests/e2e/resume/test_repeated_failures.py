@@ -1,4 +1,6 @@
-"""Which failures end a real job that uses `reknit.State`, and how a resume that differs is reported."""
+"""Which failures end a real job that uses `reknit.State`, and how a resume that differs is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,14 @@ JOB = "repeated"
 
 
 def run_loop(sandbox: Sandbox, body: str, *flags: str, code: int) -> Command:
-    script = f"import os, reknit\nstate = reknit.State(value=0)\nfor step in state.loop(range(50)):\n    {body}\n"
+    script = (
+        "import os, reknit\nstate = reknit.State(value=0)\nfor step in "
+        f"state.loop(range(50)):\n    {body}\n"
+    )
     sandbox.script("train.py", script)
-    return sandbox.call("run", "--job", JOB, *flags, "train.py", code=code, env=sandbox.env | WITH_TORCH)
+    return sandbox.call(
+        "run", "--job", JOB, *flags, "train.py", code=code, env=sandbox.env | WITH_TORCH
+    )
 
 
 def test_job_completes_when_it_makes_progress_between_two_aborts(sandbox: Sandbox) -> None:
@@ -34,7 +41,9 @@ def test_error_in_the_use_of_state_is_not_retried(sandbox: Sandbox) -> None:
 
 
 def test_resume_that_differs_is_reported_after_the_job_has_completed(sandbox: Sandbox) -> None:
-    """The script sends the verdict itself, because only the path from the rank to the user is under test."""
+    """The script sends the verdict itself, because only the path from the rank to the user is under
+    test.
+    """
     sandbox.script(
         "train.py",
         """

@@ -7,7 +7,15 @@ import signal
 
 import pytest
 
-from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, start, torchrun
+from support.launcher_comparison import (
+    Outcome,
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+    torchrun,
+)
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
@@ -34,14 +42,20 @@ def run_with_kill(sandbox: Sandbox, script: str, **variables: str) -> Command:
 
 
 @pytest.mark.parametrize("first", ["model", "optimizer"])
-def test_flattened_optimizer_resumes_in_any_order(sandbox: Sandbox, under_torchrun: dict, first: str) -> None:
-    job = run(sandbox, reknit_run(2), "flattened_optimizer", "out", KILL="1", FIRST=first, **WITH_TORCH)
+def test_flattened_optimizer_resumes_in_any_order(
+    sandbox: Sandbox, under_torchrun: dict, first: str
+) -> None:
+    job = run(
+        sandbox, reknit_run(2), "flattened_optimizer", "out", KILL="1", FIRST=first, **WITH_TORCH
+    )
     assert result_line(job.out) == under_torchrun["flattened_optimizer"].result
     assert "resume verified" in job.shown
     assert "warning" not in job.shown
 
 
-def test_fsdp_resumes_when_snapshots_follow_a_validation(sandbox: Sandbox, under_torchrun: dict) -> None:
+def test_fsdp_resumes_when_snapshots_follow_a_validation(
+    sandbox: Sandbox, under_torchrun: dict
+) -> None:
     job = run_with_kill(sandbox, "fsdp_validation")
     assert result_line(job.out) == under_torchrun["fsdp_validation"].result
     assert "differs" not in job.shown
@@ -54,7 +68,10 @@ def test_object_that_is_created_in_the_loop_is_rejected_without_a_restart(sandbo
 
 
 def test_object_that_is_created_early_resumes(sandbox: Sandbox, under_torchrun: dict) -> None:
-    assert result_line(run_with_kill(sandbox, "late_average", EARLY="1").out) == under_torchrun["late_average"].result
+    assert (
+        result_line(run_with_kill(sandbox, "late_average", EARLY="1").out)
+        == under_torchrun["late_average"].result
+    )
 
 
 def test_resume_test_finds_data_that_starts_again(sandbox: Sandbox) -> None:
@@ -63,14 +80,25 @@ def test_resume_test_finds_data_that_starts_again(sandbox: Sandbox) -> None:
     assert "data position" in job.shown
 
 
-def test_resume_test_passes_when_the_stream_is_wrapped(sandbox: Sandbox, under_torchrun: dict) -> None:
-    job = run(sandbox, reknit_run(2, "--test-resume"), "next_batch", "out", HOW="wrap", **WITH_TORCH)
+def test_resume_test_passes_when_the_stream_is_wrapped(
+    sandbox: Sandbox, under_torchrun: dict
+) -> None:
+    job = run(
+        sandbox, reknit_run(2, "--test-resume"), "next_batch", "out", HOW="wrap", **WITH_TORCH
+    )
     assert result_line(job.out) == under_torchrun["next_batch"].result
     assert "resume verified" in job.shown
 
 
 def test_scaled_learning_rate_survives_the_scheduler(sandbox: Sandbox) -> None:
-    job = start(sandbox, reknit_run(2, "--job=scaled"), "scaled_learning_rate", "out", NAP="0.2", **WITH_TORCH)
+    job = start(
+        sandbox,
+        reknit_run(2, "--job=scaled"),
+        "scaled_learning_rate",
+        "out",
+        NAP="0.2",
+        **WITH_TORCH,
+    )
     job.until("STEP 3")
     sandbox.call("scale", "3", "--job=scaled")
     assert job.wait(TIMEOUT) == 0, job.shown

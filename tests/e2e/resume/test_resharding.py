@@ -1,4 +1,7 @@
-"""A job with sharded state saves, resumes at another size and exports. The reference is `DTensor.full_tensor()`."""
+"""A job with sharded state saves, resumes at another size and exports.
+
+The reference is `DTensor.full_tensor()`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from support.launcher_comparison import reknit_run, run
 from support.launchers import WITH_TORCH, Sandbox
 
 JOB = "--job=resharding"
-# The ranks are forked from a process that has imported all of this, so that dozens of them start on a few cores.
+# The ranks are forked from a process that has imported all of this, so that dozens of them start on
+# a few cores.
 MODULES = (
     WITH_TORCH["REKNIT_PRELOAD_MODULES"],
     "torch.distributed.fsdp",
@@ -25,13 +29,24 @@ MODULES = (
 assert_identical = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(("before", "after", "meshes"), [(4, 3, ""), (4, 6, "meshes"), (32, 24, "")])
-def test_resize_and_exports_preserve_the_full_tensors(sandbox: Sandbox, before: int, after: int, meshes: str) -> None:
+@pytest.mark.parametrize(
+    ("before", "after", "meshes"), [(4, 3, ""), (4, 6, "meshes"), (32, 24, "")]
+)
+def test_resize_and_exports_preserve_the_full_tensors(
+    sandbox: Sandbox, before: int, after: int, meshes: str
+) -> None:
     directory = sandbox.directory
     variables = {"REKNIT_PRELOAD_MODULES": ",".join(MODULES), "MESHES": meshes}
     flags = JOB, "--max-restarts=0"
     run(sandbox, reknit_run(before, *flags), "state_resharding", "", STEPS="2", **variables)
-    job = run(sandbox, reknit_run(after, *flags, "--resume=latest"), "state_resharding", "", STEPS="3", **variables)
+    job = run(
+        sandbox,
+        reknit_run(after, *flags, "--resume=latest"),
+        "state_resharding",
+        "",
+        STEPS="3",
+        **variables,
+    )
     assert "step 2 from checkpoint" in job.shown
     saved = torch.load(directory / f"last-{before}.pt")
     assert len(saved["moments"]) == 5
@@ -43,5 +58,7 @@ def test_resize_and_exports_preserve_the_full_tensors(sandbox: Sandbox, before: 
     sandbox.call("checkpoints", "export", JOB, "--to=dcp", "--format=dcp", "--what=all")
     dcp_to_torch_save(directory / "dcp", directory / "dcp.pt")
     exported = torch.load(directory / "dcp.pt")
-    assert_identical({"model": exported["model"], "moments": exported["optimizer"]["state"]}, expected)
+    assert_identical(
+        {"model": exported["model"], "moments": exported["optimizer"]["state"]}, expected
+    )
     sandbox.assert_no_processes()

@@ -86,7 +86,9 @@ def test_requeue_at_another_size_needs_a_true_declaration(sandbox: Sandbox) -> N
     def run(ranks: int, resizable: object, *, code: int = 1, offset: int = 0) -> str:
         launcher = reknit_run(ranks, "--job", "stream", "--max-restarts", "0")
         variables = WITH_TORCH | {"RESIZABLE": repr(resizable), "OFFSET": str(offset)}
-        return run_source(sandbox, launcher, _SETUP + _GLOBAL_POSITION, "train", code=code, **variables).shown
+        return run_source(
+            sandbox, launcher, _SETUP + _GLOBAL_POSITION, "train", code=code, **variables
+        ).shown
 
     assert "differs between the ranks" in run(2, resizable=True, offset=1)
     assert "saved step 6" in run(2, resizable=False)

@@ -13,13 +13,23 @@ from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
 
 def run_script(sandbox: Sandbox, *flags: str, code: int = 0, **variables: str) -> Command:
     return run(
-        sandbox, reknit_run(1, "--job=checked", *flags), "state_mistakes", "", code=code, **WITH_TORCH, **variables
+        sandbox,
+        reknit_run(1, "--job=checked", *flags),
+        "state_mistakes",
+        "",
+        code=code,
+        **WITH_TORCH,
+        **variables,
     )
 
 
 def verdicts(sandbox: Sandbox) -> list[tuple[str, bool]]:
     events = [row["event"] for row in sandbox.json("events", "--job=checked", "--area", "job")]
-    return [(event["verdict"], event["test"]) for event in events if event["kind"] == "job.resume_checked"]
+    return [
+        (event["verdict"], event["test"])
+        for event in events
+        if event["kind"] == "job.resume_checked"
+    ]
 
 
 def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) -> None:
@@ -31,7 +41,10 @@ def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) 
 
 @pytest.mark.parametrize(
     ("mistake", "verdict", "code", "message"),
-    [("scheduler", "differs", 1, "in step 20, a learning rate"), ("noise", "nondeterministic", 0, "two replays")],
+    [
+        ("scheduler", "differs", 1, "in step 20, a learning rate"),
+        ("noise", "nondeterministic", 0, "two replays"),
+    ],
 )
 def test_resume_test_tells_lost_state_from_nondeterminism(
     sandbox: Sandbox, mistake: str, verdict: str, code: int, message: str
@@ -43,21 +56,27 @@ def test_resume_test_tells_lost_state_from_nondeterminism(
 
 @pytest.mark.parametrize(("response", "code"), [("alert", 0), ("stop", 1)])
 def test_resume_that_differs_raises_an_alert(sandbox: Sandbox, response: str, code: int) -> None:
-    job = run_script(sandbox, f"--on-resume-mismatch={response}", code=code, MISTAKE="noise", KILL_AT="25")
+    job = run_script(
+        sandbox, f"--on-resume-mismatch={response}", code=code, MISTAKE="noise", KILL_AT="25"
+    )
     assert verdicts(sandbox) == [("differs", False)]
     assert ("RESULT" in job.shown) == (response == "alert")
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job=checked", code=None).shown
     assert "differs" in sandbox.call("status", "--job=checked", code=None).shown
 
 
-def test_item_that_ignores_its_state_fails_the_job_without_another_restart(sandbox: Sandbox) -> None:
+def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
+    sandbox: Sandbox,
+) -> None:
     job = run_script(sandbox, code=1, MISTAKE="forgets", KILL_AT="25")
     assert "counter was not restored correctly" in job.shown
     assert job.shown.count("resuming after") == 1
 
 
 def test_item_can_opt_out_of_the_restore_check(sandbox: Sandbox) -> None:
-    assert "resume verified" in run_script(sandbox, MISTAKE="forgets on purpose", KILL_AT="25").shown
+    assert (
+        "resume verified" in run_script(sandbox, MISTAKE="forgets on purpose", KILL_AT="25").shown
+    )
 
 
 def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str) -> Command:
@@ -66,10 +85,20 @@ def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str
 
 
 @pytest.mark.parametrize("omitted", ["nothing", "optimizer", "scheduler", "generator", "teacher"])
-def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(sandbox: Sandbox, omitted: str) -> None:
-    ranks, expected = (2, "resume verified:") if omitted == "nothing" else (1, "warning: resume differs:")
-    first = start_epochs(sandbox, "--checkpoint-every-steps=32", ranks=ranks, OMIT=omitted, KILL="1", HANG="1")
-    until_or_exit([first], lambda: any(sandbox.directory.glob("checkpoints/*/step-00000032-*/step-record")), "record")
+def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
+    sandbox: Sandbox, omitted: str
+) -> None:
+    ranks, expected = (
+        (2, "resume verified:") if omitted == "nothing" else (1, "warning: resume differs:")
+    )
+    first = start_epochs(
+        sandbox, "--checkpoint-every-steps=32", ranks=ranks, OMIT=omitted, KILL="1", HANG="1"
+    )
+    until_or_exit(
+        [first],
+        lambda: any(sandbox.directory.glob("checkpoints/*/step-00000032-*/step-record")),
+        "record",
+    )
     first.until(expected)
     assert "resuming after step 20 from memory" in first.shown
     sandbox.clean()  # All snapshots are lost with the agent.
@@ -82,7 +111,9 @@ def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(sandbo
     assert "compared step" in sandbox.call("report", "--job=checked").shown
 
 
-def test_deliberate_change_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(sandbox: Sandbox) -> None:
+def test_deliberate_change_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(
+    sandbox: Sandbox,
+) -> None:
     command = ("run", "--standalone", "--job=checked", "--grace=12", "--on-resume-mismatch=stop")
     source = (SCRIPTS / "omitted_item.py").read_text()
     sandbox.env |= WITH_TORCH
@@ -108,4 +139,6 @@ def test_resume_test_reports_the_steps_that_it_has_covered(sandbox: Sandbox) -> 
     assert job.wait() == 0, job.shown
     for step, compared in (13, 6), (19, 21), (40, 5):
         assert f"resume test: verified after step {step} ({compared} compared steps)" in job.shown
-    assert "a later epoch than the first, but not state that first changes after step 40" in job.shown
+    assert (
+        "a later epoch than the first, but not state that first changes after step 40" in job.shown
+    )

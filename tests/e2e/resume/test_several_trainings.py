@@ -1,4 +1,6 @@
-"""The code after each training sees the same weights as under torchrun, whichever training a restart interrupts."""
+"""The code after each training sees the same weights as under torchrun, whichever training a
+restart interrupts.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +15,35 @@ from support.launchers import WITH_TORCH, Command, Sandbox
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
-    outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_folds": {"PLAIN": "1"}})
+    outcomes = run_in_sequence(
+        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_folds": {"PLAIN": "1"}}
+    )
     return outcomes["state_folds"].result
 
 
-def run_folds(sandbox: Sandbox, *flags: str, ranks: int = 2, code: int = 0, **variables: str) -> Command:
+def run_folds(
+    sandbox: Sandbox, *flags: str, ranks: int = 2, code: int = 0, **variables: str
+) -> Command:
     launcher = reknit_run(ranks, "--job=folds", "--checkpoint-dir=checkpoints", "--keep=1", *flags)
     return run(sandbox, launcher, "state_folds", "", code=code, **WITH_TORCH, **variables)
 
 
 @pytest.mark.parametrize("new_state", ["", "1"])
-def test_folds_resume_exactly_after_kills_in_and_between_them(sandbox: Sandbox, expected: str, new_state: str) -> None:
-    job = run_folds(sandbox, "--max-restarts=9", KILL_AT="after-0 12 after-1 15 20 after-2", NEW_STATE=new_state)
+def test_folds_resume_exactly_after_kills_in_and_between_them(
+    sandbox: Sandbox, expected: str, new_state: str
+) -> None:
+    job = run_folds(
+        sandbox, "--max-restarts=9", KILL_AT="after-0 12 after-1 15 20 after-2", NEW_STATE=new_state
+    )
     assert result_line(job.out) == expected, job.shown
     assert len(list(sandbox.directory.glob("killed-*"))) == 6
     assert "skipping training 2" in job.shown
     assert "reknit: warning" not in job.shown, job.shown
 
 
-def test_final_states_survive_retention_a_new_run_and_a_resize(sandbox: Sandbox, expected: str) -> None:
+def test_final_states_survive_retention_a_new_run_and_a_resize(
+    sandbox: Sandbox, expected: str
+) -> None:
     run_folds(sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20")
     resized = result_line(run_folds(sandbox, ranks=1).out)
     assert resized.split()[:3] == expected.split()[:3]
@@ -46,7 +58,9 @@ def test_final_states_survive_retention_a_new_run_and_a_resize(sandbox: Sandbox,
     assert "the final state of training 2 is unavailable" in failed.shown
 
 
-def test_run_with_too_many_trainings_continues_with_a_higher_limit(sandbox: Sandbox, expected: str) -> None:
+def test_run_with_too_many_trainings_continues_with_a_higher_limit(
+    sandbox: Sandbox, expected: str
+) -> None:
     assert "more than 2 trainings" in run_folds(sandbox, code=1, MAX_TRAININGS="2").shown
     resumed = run_folds(sandbox)
     assert "resuming after step 13" in resumed.shown
@@ -54,15 +68,34 @@ def test_run_with_too_many_trainings_continues_with_a_higher_limit(sandbox: Sand
 
 
 @pytest.mark.parametrize("fault", ["step", "iterable"])
-def test_exception_on_one_rank_does_not_wait_for_a_collective_state_dict(sandbox: Sandbox, fault: str) -> None:
-    job = run(sandbox, reknit_run(2, "--max-restarts=0"), "exception_in_loop", "", code=1, FAULT=fault, **WITH_TORCH)
+def test_exception_on_one_rank_does_not_wait_for_a_collective_state_dict(
+    sandbox: Sandbox, fault: str
+) -> None:
+    job = run(
+        sandbox,
+        reknit_run(2, "--max-restarts=0"),
+        "exception_in_loop",
+        "",
+        code=1,
+        FAULT=fault,
+        **WITH_TORCH,
+    )
     assert "ValueError: injected failure" in job.shown
     assert ("reading the state" in job.out) == (fault == "step")
 
 
 def interrupt_second_fold(sandbox: Sandbox, shape: str, code: int = 0) -> tuple[str, list[str]]:
     """Return the output of the job, and the weight that each fold has saved."""
-    job = run(sandbox, reknit_run(2), "state_saved_folds", "", code=code, SHAPE=shape, KILL_AT="8", **WITH_TORCH)
+    job = run(
+        sandbox,
+        reknit_run(2),
+        "state_saved_folds",
+        "",
+        code=code,
+        SHAPE=shape,
+        KILL_AT="8",
+        **WITH_TORCH,
+    )
     return job.shown, [path.read_text() for path in sorted(sandbox.directory.glob("fold-*"))]
 
 

@@ -1,4 +1,6 @@
-"""What snapshots store and read, and what happens if they are damaged, too large, or the last state of a failed job."""
+"""What snapshots store and read, and what happens if they are damaged, too large, or the last state
+of a failed job.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,15 @@ from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA
 from support.agents import until
 from support.job_events import JobEvents
-from support.launcher_comparison import Outcome, reknit_run, result_line, run, run_in_sequence, start, torchrun
+from support.launcher_comparison import (
+    Outcome,
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+    torchrun,
+)
 from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
@@ -23,7 +33,9 @@ JOB = "snapshots"
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_snapshots": {}, "full_disk": {}})
+    return run_in_sequence(
+        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_snapshots": {}, "full_disk": {}}
+    )
 
 
 def start_paused(sandbox: Sandbox, launcher: list[str]) -> Command:
@@ -39,13 +51,21 @@ def paused_ranks(sandbox: Sandbox) -> list[int]:
 
 def damage(pid: int, steps: set[int]) -> None:
     """Flip a byte in those of a rank's own snapshot files that have the given steps."""
-    links = [link for link in Path(f"/proc/{pid}/fd").iterdir() if "reknit-snapshot" in str(link.readlink())]
+    links = [
+        link
+        for link in Path(f"/proc/{pid}/fd").iterdir()
+        if "reknit-snapshot" in str(link.readlink())
+    ]
     files = {link.stat().st_ino: link for link in links}
     damaged = set()
     for link in files.values():
         with link.open("r+b") as file:
             if (part := header.read(file.fileno())) is not None and part.step in steps:
-                os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, DATA + 1000)[0] ^ 1]), DATA + 1000)
+                os.pwrite(
+                    file.fileno(),
+                    bytes([os.pread(file.fileno(), 1, DATA + 1000)[0] ^ 1]),
+                    DATA + 1000,
+                )
                 damaged.add(part.step)
     assert damaged == steps
 
@@ -62,7 +82,9 @@ def kill_and_finish(sandbox: Sandbox, pid: int, *nodes: Command) -> str:
     ("damaged", "source"),
     [(set(), "step 56 from memory"), ({56}, "step 52 from memory"), ({52, 56}, "from checkpoint")],
 )
-def test_resume_uses_the_latest_intact_state(sandbox: Sandbox, under_torchrun: dict, damaged: set, source: str) -> None:
+def test_resume_uses_the_latest_intact_state(
+    sandbox: Sandbox, under_torchrun: dict, damaged: set, source: str
+) -> None:
     """The result also shows that the diverged table and the changed teacher were not omitted."""
     job = start_paused(sandbox, reknit_run(2, "--checkpoint-every-steps=20"))
     pid = paused_ranks(sandbox)[1]
@@ -79,7 +101,8 @@ def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torch
     JobEvents(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
     second = start_paused(sandbox, [*REKNIT, "run", f"--job={JOB}", "--nnodes=2", "--node=b"])
     pid = paused_ranks(sandbox)[1]
-    damage(pid, {52, 56})  # The replica of step 52 is certainly complete, and that of step 56 may be.
+    # The replica of step 52 is certainly complete, and that of step 56 may be.
+    damage(pid, {52, 56})
     shown = kill_and_finish(sandbox, pid, first, second)
     assert "from memory" in shown
     assert result_line(first.out) == under_torchrun["state_snapshots"].result
@@ -95,12 +118,23 @@ def test_job_falls_back_to_checkpoints_when_memory_is_short(sandbox: Sandbox) ->
     assert result_line(job.out) == result_line(expected.out)
 
 
-def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(sandbox: Sandbox, under_torchrun: dict) -> None:
+def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(
+    sandbox: Sandbox, under_torchrun: dict
+) -> None:
     directory = sandbox.directory / "checkpoints"
-    launcher = reknit_run(2, f"--job={JOB}", f"--checkpoint-dir={directory}", "--keep=1", "--checkpoint-every-steps=50")
+    launcher = reknit_run(
+        2,
+        f"--job={JOB}",
+        f"--checkpoint-dir={directory}",
+        "--keep=1",
+        "--checkpoint-every-steps=50",
+    )
     failed = run(sandbox, launcher, "full_disk", "out", code=1, FULL="always", **WITH_TORCH)
     assert "No space left on device" in failed.err[-2] + failed.err[-1], failed.shown
-    assert [one.manifest.after_failure for one in list_manifests(directory, JOB)] == [True, False], failed.shown
+    assert [one.manifest.after_failure for one in list_manifests(directory, JOB)] == [
+        True,
+        False,
+    ], failed.shown
     job = run(sandbox, launcher, "full_disk", "out", **WITH_TORCH)
     assert "STEP 50" not in job.out
     assert result_line(job.out) == under_torchrun["full_disk"].result
@@ -108,17 +142,31 @@ def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(sandbox:
 
 def test_failing_job_saves_nothing_after_a_resume_that_differed(sandbox: Sandbox) -> None:
     directory = sandbox.directory / "checkpoints"
-    launcher = reknit_run(1, f"--job={JOB}", f"--checkpoint-dir={directory}", "--on-resume-mismatch=stop")
-    run(sandbox, launcher, "state_mistakes", "", code=1, MISTAKE="noise", KILL_AT="25", **WITH_TORCH)
+    launcher = reknit_run(
+        1, f"--job={JOB}", f"--checkpoint-dir={directory}", "--on-resume-mismatch=stop"
+    )
+    run(
+        sandbox, launcher, "state_mistakes", "", code=1, MISTAKE="noise", KILL_AT="25", **WITH_TORCH
+    )
     assert list_manifests(directory, JOB) == []
 
 
 def test_fsdp_rank_reads_only_its_share_of_a_checkpoint(sandbox: Sandbox) -> None:
-    """The kernel counts the bytes. The state has the student, the teacher and two moments, in fp32."""
+    """The kernel counts the bytes.
+
+    The state has the student, the teacher and two moments, in fp32.
+    """
     width = 2048
     variables = WITH_TORCH | {"FSDP": "1", "WIDTH": str(width)}
     run(sandbox, reknit_run(4, f"--job={JOB}"), "state_snapshots", "", STEPS="2", **variables)
-    job = run(sandbox, reknit_run(4, f"--job={JOB}", "--resume=latest"), "state_snapshots", "", STEPS="3", **variables)
+    job = run(
+        sandbox,
+        reknit_run(4, f"--job={JOB}", "--resume=latest"),
+        "state_snapshots",
+        "",
+        STEPS="3",
+        **variables,
+    )
     assert "step 2 from checkpoint" in job.shown
     share = 4 * 4 * width * (width + 1) / 4
     ratios = [int((sandbox.directory / f"read-{rank}").read_text()) / share for rank in range(4)]
@@ -126,8 +174,12 @@ def test_fsdp_rank_reads_only_its_share_of_a_checkpoint(sandbox: Sandbox) -> Non
     assert all(1.0 <= ratio <= 1.1 for ratio in ratios), ratios
 
 
-def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(sandbox: Sandbox) -> None:
-    """The weights change in steps 1 and 2, and each of the two files is up to date two snapshots later."""
+def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(
+    sandbox: Sandbox,
+) -> None:
+    """The weights change in steps 1 and 2, and each of the two files is up to date two snapshots
+    later.
+    """
     job = run(sandbox, reknit_run(3), "state_device_traffic", "", **WITH_TORCH)
     assert "resume verified" in job.shown
     for rank in range(3):
@@ -135,4 +187,5 @@ def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(sandb
         share = result["size"] / 3
         print([moved / share for moved in result["moved"]])
         assert 0.95 * share <= max(result["moved"]) <= 1.05 * share
-        assert min(result["moved"]) <= 0.0011 * result["size"]  # The row sums of the snapshot and of the digests.
+        # The row sums of the snapshot and of the digests.
+        assert min(result["moved"]) <= 0.0011 * result["size"]

@@ -1,4 +1,7 @@
-"""Real jobs that accumulate gradients or skip steps. The reference is the same script without the launcher."""
+"""Real jobs that accumulate gradients or skip steps.
+
+The reference is the same script without the launcher.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,20 @@ def resumed_steps(job: Command) -> list[int]:
 
 
 def test_accumulation_over_whole_epoch_is_saved_before_next_epoch(sandbox: Sandbox) -> None:
-    options = {"LOADERS": "list,shuffled,workers,persistent,stateful,wrapper,generator,accelerate", "ACCUMULATE": "6"}
-    job = run(sandbox, RUN, SCRIPT, "", STOP_AT="8", KILL_AT="28,46,64,82,100,118,136", **options, **WITH_TORCH)
+    options = {
+        "LOADERS": "list,shuffled,workers,persistent,stateful,wrapper,generator,accelerate",
+        "ACCUMULATE": "6",
+    }
+    job = run(
+        sandbox,
+        RUN,
+        SCRIPT,
+        "",
+        STOP_AT="8",
+        KILL_AT="28,46,64,82,100,118,136",
+        **options,
+        **WITH_TORCH,
+    )
     assert result_line(job.out) == reference(sandbox, **options), job.shown
     assert resumed_steps(job) == [12, 24, 42, 60, 78, 96, 114, 132], job.shown
     assert "differs" not in job.shown
@@ -39,12 +54,24 @@ def test_stop_without_optimizer_step_is_saved_and_resize_is_refused(sandbox: San
 
 
 def test_skipped_steps_give_result_of_continue(sandbox: Sandbox) -> None:
-    """The ranges cover the first step of a resume, of an epoch and of a training, and a whole epoch."""
+    """The ranges cover the first step of a resume, of an epoch and of a training, and a whole
+    epoch.
+    """
     options = {"LOADERS": "list,shuffled", "ACCUMULATE": "2"}
-    stopped = start(sandbox, [*RUN, "--max-restarts=0"], SCRIPT, "", STOP_AT="1", **options, **WITH_TORCH)
+    stopped = start(
+        sandbox, [*RUN, "--max-restarts=0"], SCRIPT, "", STOP_AT="1", **options, **WITH_TORCH
+    )
     assert stopped.wait(TIMEOUT) != 0
     assert "saved step 2 before stopping" in stopped.shown
-    job = run(sandbox, [*RUN, "--skip-steps=3,7,12-13,19,24-31"], SCRIPT, "", KILL_AT="6,20", **options, **WITH_TORCH)
+    job = run(
+        sandbox,
+        [*RUN, "--skip-steps=3,7,12-13,19,24-31"],
+        SCRIPT,
+        "",
+        KILL_AT="6,20",
+        **options,
+        **WITH_TORCH,
+    )
     omitted = ",".join(map(str, [3, 7, 12, 13, 19, *range(24, 32)]))
     assert result_line(job.out) == reference(sandbox, OMIT=omitted, **options), job.shown
     assert len(resumed_steps(job)) == 3, job.shown

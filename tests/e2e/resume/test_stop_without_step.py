@@ -1,4 +1,6 @@
-"""A stop saves the latest snapshot although no step ends, and the resumed job gives torchrun's weights."""
+"""A stop saves the latest snapshot although no step ends, and the resumed job gives torchrun's
+weights.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,14 @@ import pytest
 from reknit.checkpoint.manifest import list_manifests
 from support.agents import until
 from support.job_events import JobEvents
-from support.launcher_comparison import reknit_run, result_line, run, run_in_sequence, start, torchrun
+from support.launcher_comparison import (
+    reknit_run,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+    torchrun,
+)
 from support.launchers import WITH_TORCH, Command, Sandbox
 from support.timeouts import TIMEOUT
 
@@ -24,17 +33,25 @@ SAVED = "latest checkpoint at step 8; 2 later steps not saved"
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {SCRIPT: {}})[SCRIPT].result
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {SCRIPT: {}})[
+        SCRIPT
+    ].result
 
 
 def launcher(sandbox: Sandbox, ranks: int, *flags: str) -> list[str]:
     return reknit_run(
-        ranks, f"--job={JOB}", f"--checkpoint-dir={sandbox.directory}/saved", f"--grace={TIMEOUT}", *flags
+        ranks,
+        f"--job={JOB}",
+        f"--checkpoint-dir={sandbox.directory}/saved",
+        f"--grace={TIMEOUT}",
+        *flags,
     )
 
 
 def start_in_long_step(sandbox: Sandbox, names: str) -> list[Command]:
-    """Start two ranks on the named nodes, and wait until they are in step 11, with a snapshot of step 8."""
+    """Start two ranks on the named nodes, and wait until they are in step 11, with a snapshot of
+    step 8.
+    """
     nodes = []
     for name in names:
         command = launcher(sandbox, 2 // len(names), f"--nnodes={len(names)}", f"--node={name}")
@@ -51,7 +68,10 @@ def send(pids: Iterable[int], number: int) -> None:
 
 
 def processes_of(node: Command) -> list[int]:
-    return [node.process.pid, *(child.pid for child in psutil.Process(node.process.pid).children(recursive=True))]
+    return [
+        node.process.pid,
+        *(child.pid for child in psutil.Process(node.process.pid).children(recursive=True)),
+    ]
 
 
 def wait_for_checkpoint(sandbox: Sandbox) -> None:
@@ -72,11 +92,17 @@ def assert_resumes(sandbox: Sandbox, step: int, expected: str) -> None:
 
 
 @pytest.mark.parametrize("every_process", [False, True])
-def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox, expected: str, every_process: bool) -> None:
+def test_snapshot_is_saved_during_a_hang(
+    sandbox: Sandbox, expected: str, every_process: bool
+) -> None:
     nodes = start_in_long_step(sandbox, "ab")
-    send(sandbox.processes() if every_process else [node.process.pid for node in nodes], signal.SIGTERM)
+    send(
+        sandbox.processes() if every_process else [node.process.pid for node in nodes],
+        signal.SIGTERM,
+    )
     wait_for_checkpoint(sandbox)
-    send(sandbox.pids(f"reknit worker {JOB}/"), signal.SIGKILL)  # The end of the grace period would do the same.
+    # The end of the grace period would do the same.
+    send(sandbox.pids(f"reknit worker {JOB}/"), signal.SIGKILL)
     wait_for_exit(*nodes)
     for node in nodes:
         assert "latest checkpoint at step 8" in node.shown
@@ -85,7 +111,9 @@ def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox, expected: str, every_
     assert_resumes(sandbox, 8, expected)
 
 
-def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(sandbox: Sandbox, expected: str) -> None:
+def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(
+    sandbox: Sandbox, expected: str
+) -> None:
     [node] = start_in_long_step(sandbox, "a")
     node.process.terminate()
     wait_for_checkpoint(sandbox)
@@ -95,7 +123,9 @@ def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(sandbox: Sand
     assert_resumes(sandbox, 12, expected)
 
 
-def test_replica_is_saved_while_the_job_waits_for_a_lost_node(sandbox: Sandbox, expected: str) -> None:
+def test_replica_is_saved_while_the_job_waits_for_a_lost_node(
+    sandbox: Sandbox, expected: str
+) -> None:
     first, second = start_in_long_step(sandbox, "ab")
     send(processes_of(second), signal.SIGKILL)
     JobEvents(sandbox, JOB, follow=True).wait_for("worker.failed")
@@ -105,7 +135,9 @@ def test_replica_is_saved_while_the_job_waits_for_a_lost_node(sandbox: Sandbox, 
     assert_resumes(sandbox, 8, expected)
 
 
-def test_replica_is_saved_when_the_node_with_the_broker_is_unresponsive(sandbox: Sandbox, expected: str) -> None:
+def test_replica_is_saved_when_the_node_with_the_broker_is_unresponsive(
+    sandbox: Sandbox, expected: str
+) -> None:
     first, second = start_in_long_step(sandbox, "ab")
     suspended = processes_of(first)
     send(suspended, signal.SIGSTOP)
@@ -116,7 +148,9 @@ def test_replica_is_saved_when_the_node_with_the_broker_is_unresponsive(sandbox:
     assert_resumes(sandbox, 8, expected)
 
 
-def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_restart(sandbox: Sandbox) -> None:
+def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_restart(
+    sandbox: Sandbox,
+) -> None:
     [node] = start_in_long_step(sandbox, "a")
     sandbox.open("slow-setup")
     send(sandbox.pids(f"reknit worker {JOB}/a-1"), signal.SIGKILL)
@@ -128,7 +162,9 @@ def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_re
 
 
 def test_break_saves_the_latest_snapshot_with_its_evaluation(sandbox: Sandbox) -> None:
-    job = run(sandbox, launcher(sandbox, 2, "--keep-best=min:loss"), SCRIPT, "", BREAK="1", **WITH_TORCH)
+    job = run(
+        sandbox, launcher(sandbox, 2, "--keep-best=min:loss"), SCRIPT, "", BREAK="1", **WITH_TORCH
+    )
     print(job.shown)
     [saved] = list_manifests(sandbox.directory / "saved", JOB)
     assert (saved.manifest.step, saved.manifest.measured) == (9, {"loss": 0.5})

@@ -29,12 +29,24 @@ def storage(sandbox: Sandbox) -> Iterator[FaultyFileSystem]:
 
 
 def launch(sandbox: Sandbox, storage: FaultyFileSystem, *flags: str, **variables: str) -> Command:
-    launcher = [*storage.wrap, *REKNIT, "run", f"--job={JOB}", f"--checkpoint-dir={storage.path}", "--keep=99", *flags]
+    launcher = [
+        *storage.wrap,
+        *REKNIT,
+        "run",
+        f"--job={JOB}",
+        f"--checkpoint-dir={storage.path}",
+        "--keep=99",
+        *flags,
+    ]
     return start(sandbox, launcher, "state_storage", "", **WITH_TORCH, **variables)
 
 
 def agent_of(node: Command) -> int:
-    return next(child.pid for child in psutil.Process(node.pid).children() if "reknit.worker.agent" in child.cmdline())
+    return next(
+        child.pid
+        for child in psutil.Process(node.pid).children()
+        if "reknit.worker.agent" in child.cmdline()
+    )
 
 
 def saved_steps(storage: FaultyFileSystem) -> list[int]:
@@ -46,17 +58,30 @@ def assert_result_is_saved(sandbox: Sandbox, storage: FaultyFileSystem, job: Com
     assert job.wait() == 0, job.shown
     assert saved_steps(storage)[-1] == 30, job.shown
     saved = reknit.load(list_manifests(storage.backing, JOB)[0].path)["model"]
-    torch.testing.assert_close(dict(saved), dict(torch.load(sandbox.directory / "own.pt")), rtol=0, atol=0)
+    torch.testing.assert_close(
+        dict(saved), dict(torch.load(sandbox.directory / "own.pt")), rtol=0, atol=0
+    )
 
 
-def test_healthy_storage_gets_every_requested_checkpoint(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
-    job = launch(sandbox, storage, *TWO_RANKS, "--checkpoint-every-steps=7", "--keep-best=val_loss", PER_EPOCH="1")
+def test_healthy_storage_gets_every_requested_checkpoint(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
+    job = launch(
+        sandbox,
+        storage,
+        *TWO_RANKS,
+        "--checkpoint-every-steps=7",
+        "--keep-best=val_loss",
+        PER_EPOCH="1",
+    )
     assert_result_is_saved(sandbox, storage, job)
     assert saved_steps(storage) == sorted({*range(7, 31, 7), *range(3, 31, 5), *range(5, 31, 5)})
 
 
 @pytest.mark.parametrize("fault", ["hang", "commit", "fail", "fill"])
-def test_script_runs_to_its_end_during_an_outage(sandbox: Sandbox, storage: FaultyFileSystem, fault: str) -> None:
+def test_script_runs_to_its_end_during_an_outage(
+    sandbox: Sandbox, storage: FaultyFileSystem, fault: str
+) -> None:
     flags = "--checkpoint-every-steps=2", "--keep-best=val_loss"
     job = launch(sandbox, storage, *TWO_RANKS, *flags, PER_EPOCH="1", GATES="6")
     job.until("rank 0 waits before step 6.")
@@ -69,14 +94,18 @@ def test_script_runs_to_its_end_during_an_outage(sandbox: Sandbox, storage: Faul
     job.until("waiting for the final checkpoint")
     storage.heal()
     assert_result_is_saved(sandbox, storage, job)
-    assert set(saved_steps(storage)) >= set(range(5, 31, 5)), "a resume needs the final state of each training"
+    assert set(saved_steps(storage)) >= set(range(5, 31, 5)), (
+        "a resume needs the final state of each training"
+    )
     if fault in ("hang", "commit"):
         assert 18 in saved_steps(storage)
         assert 23 not in saved_steps(storage)
 
 
 @pytest.mark.parametrize("fault", ["hang", "fail"])
-def test_ranks_resume_from_memory_during_an_outage(sandbox: Sandbox, storage: FaultyFileSystem, fault: str) -> None:
+def test_ranks_resume_from_memory_during_an_outage(
+    sandbox: Sandbox, storage: FaultyFileSystem, fault: str
+) -> None:
     job = launch(sandbox, storage, *TWO_RANKS, "--checkpoint-every-steps=4", GATES="7 14 22")
     job.until("rank 0 waits before step 7.")
     getattr(storage, fault)()
@@ -100,12 +129,15 @@ def test_job_fails_when_its_result_is_not_saved(
     getattr(storage, fault)()
     sandbox.open("go-30")
     job.until("the final checkpoint (step 30) was not saved")
-    storage.fill()  # The failing job tries to save its snapshot, which would wait for a directory that hangs.
+    # The failing job tries to save its snapshot, which would wait for a directory that hangs.
+    storage.fill()
     assert job.wait() == 1, job.shown
     assert job.shown.count("the script has ended") == 1
 
 
-def test_trainer_saves_its_result_when_it_restarts_after_training(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+def test_trainer_saves_its_result_when_it_restarts_after_training(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
     launcher = [*storage.wrap, *REKNIT, "run", f"--job={JOB}", f"--checkpoint-dir={storage.path}"]
     job = start(sandbox, launcher, "state_storage_trainer", "", **WITH_TORCH)
     job.until("training has started")
@@ -117,7 +149,9 @@ def test_trainer_saves_its_result_when_it_restarts_after_training(sandbox: Sandb
     assert saved_steps(storage) == [4]
 
 
-def test_node_joins_and_trains_during_an_outage(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+def test_node_joins_and_trains_during_an_outage(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
     first = launch(sandbox, storage, "--nnodes=2", "--node=a", GATES="14")
     until_or_exit([first], lambda: sandbox.pids(f"reknit worker {JOB}/a-0"), "the first node")
     second = launch(sandbox, storage, "--nnodes=2", "--node=b", GATES="14")
@@ -135,7 +169,9 @@ def test_node_joins_and_trains_during_an_outage(sandbox: Sandbox, storage: Fault
     assert_result_is_saved(sandbox, storage, first)
 
 
-def test_run_does_not_start_again_when_its_directory_appears_empty(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+def test_run_does_not_start_again_when_its_directory_appears_empty(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
     job = launch(sandbox, storage, "--standalone", "--max-restarts=1", PER_EPOCH="1", GATES="6")
     job.until("rank 0 waits before step 6.")
     JobEvents(sandbox, JOB, follow=True).wait_for("checkpoint.committed")
@@ -146,7 +182,9 @@ def test_run_does_not_start_again_when_its_directory_appears_empty(sandbox: Sand
     assert "this run has saved step 5" in job.shown
 
 
-def test_failed_replication_raises_an_alert_until_it_succeeds(sandbox: Sandbox, storage: FaultyFileSystem) -> None:
+def test_failed_replication_raises_an_alert_until_it_succeeds(
+    sandbox: Sandbox, storage: FaultyFileSystem
+) -> None:
     first = launch(sandbox, storage, "--nnodes=2", "--node=a", GATES="7 9 14")
     until_or_exit([first], lambda: sandbox.pids(f"reknit worker {JOB}/a-0"), "the first node")
     events = JobEvents(sandbox, JOB, follow=True)

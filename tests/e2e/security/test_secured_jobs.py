@@ -24,11 +24,18 @@ from support.agents import until
 from support.job_events import JobEvents
 from support.keys import permission_violations
 from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
-from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline, wait_until_training_together
+from support.runs.step_notes import (
+    SCRIPT,
+    StepLog,
+    assert_matches_baseline,
+    wait_until_training_together,
+)
 from support.servers.browser import chromium
 from support.timeouts import TIMEOUT
 
-MARK_MAIN_PROCESS = '        if ring.is_main_process:\n            (directory / f"main-{ring.id}").touch()\n'
+MARK_MAIN_PROCESS = (
+    '        if ring.is_main_process:\n            (directory / f"main-{ring.id}").touch()\n'
+)
 STATE_SCRIPT = """
 import pathlib, threading
 import torch, torch.distributed as dist
@@ -88,7 +95,9 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sa
         "-1",
     )
     launchers = [
-        sandbox.start("run", f"--nats={key}.json", f"--node={node}", *command, env=machine(sandbox, node))
+        sandbox.start(
+            "run", f"--nats={key}.json", f"--node={node}", *command, env=machine(sandbox, node)
+        )
         for node, key in (("a", "lab"), ("b", "rented"))
     ]
     wait_until_training_together(notes, 2)
@@ -98,12 +107,24 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sa
     copy_keys(sandbox, "rotate", "--revoke", "lost")
     copy_keys(sandbox, "rotate", "--finish")
     sandbox.call("status", "--nats=lost.json", code=77)
-    for query in ("status --nodes", "status --services", "events", "alerts", "shards ls", "checkpoints ls"):
+    for query in (
+        "status --nodes",
+        "status --services",
+        "events",
+        "alerts",
+        "shards ls",
+        "checkpoints ls",
+    ):
         sandbox.call(*query.split(), "--nats=reader.json", env=machine(sandbox, "reader"))
     assert sandbox.json("status", "--membership", "--history", "--nats=lab.json") == history
 
     os.kill(pids["b-0"], signal.SIGKILL)
-    until(lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()), "a replacement", TIMEOUT, 0.1)
+    until(
+        lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()),
+        "a replacement",
+        TIMEOUT,
+        0.1,
+    )
     assert {step.pid for step in notes.read() if step.worker == "a-0"} == {pids["a-0"]}
     assert permission_violations(sandbox.home) == []
     sandbox.call("stop", "--nats=reader.json", code=77)
@@ -113,8 +134,12 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sa
     assert_matches_baseline(notes, sandbox.directory)
 
 
-def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(sandbox: Sandbox) -> None:
-    """The agent's notices to the survivors need the keys, and the broker must accept the survivors' reports."""
+def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
+    sandbox: Sandbox,
+) -> None:
+    """The agent's notices to the survivors need the keys, and the broker must accept the survivors'
+    reports.
+    """
     notes = StepLog(sandbox.directory)
     sandbox.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
     sandbox.call("secure", "init")
@@ -125,7 +150,10 @@ def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
     os.kill(broker, signal.SIGSTOP)
     os.kill(next(step.pid for step in notes.read() if step.worker == "n-0"), signal.SIGKILL)
     assert wait_until_training_together(notes, 2) == {"n-1", "n-2"}
-    assert sorted(file.name for file in sandbox.directory.glob("main-*")) == ["main-n-0", "main-n-1"]
+    assert sorted(file.name for file in sandbox.directory.glob("main-*")) == [
+        "main-n-0",
+        "main-n-1",
+    ]
     sandbox.open("go")
     until(lambda: max(step.step for step in notes.read()) == 239, "the last step", TIMEOUT, 0.1)
     os.kill(broker, signal.SIGCONT)
@@ -142,19 +170,34 @@ def test_restart_mode_needs_trust_network_only_on_several_nodes(sandbox: Sandbox
     sandbox.script("s.py", "")
     sandbox.call("secure", "init")
     several_nodes = ("--nnodes=1:2", "--last-call=0", "--no-python", "true")
-    for flags in (several_nodes, ("--no-encrypt-links", *several_nodes), ("--ring", "--transport=nccl", "s.py")):
+    for flags in (
+        several_nodes,
+        ("--no-encrypt-links", *several_nodes),
+        ("--ring", "--transport=nccl", "s.py"),
+    ):
         assert "--trust-network" in sandbox.call("run", *flags, code=2).shown
-    assert "--nats" in sandbox.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
+    assert (
+        "--nats"
+        in sandbox.call("run", "--nnodes=2", "--rdzv-endpoint=localhost", "s.py", code=2).shown
+    )
     sandbox.call("run", "--no-python", "true")
 
 
 def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
-    """Check that the agent rejects a snapshot request without TLS on every port, even with the job's secret."""
+    """Check that the agent rejects a snapshot request without TLS on every port, even with the
+    job's secret.
+    """
     key = read_key(str(key_path(sandbox.home / "secure")))
-    addresses = [one.laddr for one in psutil.Process(agent).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    addresses = [
+        one.laddr
+        for one in psutil.Process(agent).net_connections("tcp")
+        if one.status == psutil.CONN_LISTEN
+    ]
     [joined] = JobEvents(sandbox, "t").of("node.joined", node="a")
     # The liveness port closes each connection without reading from it.
-    addresses = [address for address in addresses if f"{address.ip}:{address.port}" != joined["liveness"]]
+    addresses = [
+        address for address in addresses if f"{address.ip}:{address.port}" != joined["liveness"]
+    ]
     assert addresses
     hello = Hello("t", transfer.PURPOSE, 0, "b", 0, "a")
     for address in addresses:
@@ -164,19 +207,25 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
 
 @pytest.fixture(scope="module")
 def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
-    """A completed job with `reknit.State` on two nodes, of which one was lost after step 13 and replaced."""
+    """A completed job with `reknit.State` on two nodes, of which one was lost after step 13 and
+    replaced.
+    """
     sandbox = Sandbox(tmp_path_factory.mktemp("state"))
     sandbox.env |= WITH_TORCH | {"OMP_NUM_THREADS": "1"}
     sandbox.script("train.py", STATE_SCRIPT)
     pause = sandbox.script("pause", "")
 
     def start(node: str) -> Command:
-        return sandbox.start("run", "--job=t", "--nnodes=2", "--trust-network", f"--node={node}", "train.py")
+        return sandbox.start(
+            "run", "--job=t", "--nnodes=2", "--trust-network", f"--node={node}", "train.py"
+        )
 
     try:
         sandbox.call("secure", "init")
         first = start("a")
-        (agent, *_) = until(lambda: sandbox.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1)
+        (agent, *_) = until(
+            lambda: sandbox.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1
+        )
         second = start("b")
         until(lambda: not pause.exists(), "step 13", TIMEOUT, 0.1)
         assert_requires_tls(sandbox, agent)
@@ -188,11 +237,17 @@ def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
         sandbox.clean()
 
 
-def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(state_job: Sandbox, tmp_path: Path) -> None:
+def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(
+    state_job: Sandbox, tmp_path: Path
+) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run([*torchrun, state_job.directory / "train.py"], cwd=tmp_path, env=state_job.env, check=True)
+    subprocess.run(
+        [*torchrun, state_job.directory / "train.py"], cwd=tmp_path, env=state_job.env, check=True
+    )
     for rank in range(2):
-        identical = (state_job.directory / f"result-{rank}").read_text() == (tmp_path / f"result-{rank}").read_text()
+        identical = (state_job.directory / f"result-{rank}").read_text() == (
+            tmp_path / f"result-{rank}"
+        ).read_text()
         assert identical, f"rank {rank} differs from torchrun"
     # The job had no checkpoint, so without the replica it would have started again at step 0.
     steps = (state_job.directory / "steps-1").read_text().split()
@@ -203,7 +258,9 @@ def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(state_job: S
 def test_dashboard_asks_for_the_token(state_job: Sandbox) -> None:
     dashboard = state_job.start("dashboard")
     dashboard.until("http://")
-    token = Path(until(lambda: re.search(r"/\S+token", dashboard.shown), "the token file")[0]).read_text()
+    token = Path(
+        until(lambda: re.search(r"/\S+token", dashboard.shown), "the token file")[0]
+    ).read_text()
     with chromium() as browser:
         browser.get(dashboard.out[0])
         until(lambda: browser.find_elements(By.NAME, "token"), "the token field", TIMEOUT, 0.1)

@@ -1,4 +1,6 @@
-"""Unauthorized peers try every port of a secured job. Afterwards, everything the job left is searched for secrets.
+"""Unauthorized peers try every port of a secured job.
+
+Afterwards, everything the job left is searched for secrets.
 
 The tests share the job and run in order.
 """
@@ -55,14 +57,22 @@ def connect_to_worker(address: str, key: str, secret: str) -> None:
 
 def replay(address: str, recorded: bytes) -> None:
     """Send recorded bytes, and wait until the peer closes the connection."""
-    with socket.create_connection(split(address), TIMEOUT) as connection, contextlib.suppress(ConnectionError):
+    with (
+        socket.create_connection(split(address), TIMEOUT) as connection,
+        contextlib.suppress(ConnectionError),
+    ):
         connection.sendall(recorded)
         while connection.recv(65536):
             pass
 
 
 def wait_for_text(file: Path, text: str, occurrences: int = 1) -> None:
-    until(lambda: file.read_text().count(text) >= occurrences, f"{text!r} in {file.name}", TIMEOUT, 0.1)
+    until(
+        lambda: file.read_text().count(text) >= occurrences,
+        f"{text!r} in {file.name}",
+        TIMEOUT,
+        0.1,
+    )
 
 
 @dataclasses.dataclass
@@ -87,8 +97,12 @@ class SecuredJob:
     def dashboard(self) -> Iterator[tuple[httpx.Client, str]]:
         """Yield a client for the dashboard, and the access token."""
         until((self.directory / "monitor.port").exists, "the dashboard", TIMEOUT)
-        token, port = ((self.directory / f"monitor.{name}").read_text().strip() for name in ("token", "port"))
-        with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT, trust_env=False) as client:
+        token, port = (
+            (self.directory / f"monitor.{name}").read_text().strip() for name in ("token", "port")
+        )
+        with httpx.Client(
+            base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT, trust_env=False
+        ) as client:
             until(lambda: client.get("/readyz").is_success, "the monitor", TIMEOUT, 0.1)
             yield client, token
 
@@ -98,7 +112,12 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredJob]:
     sandbox = Sandbox(tmp_path_factory.mktemp("job"))
     keys = Keys(sandbox.home)
     sandbox.script("train.py", SCRIPT)
-    flags = (f"--job={JOB}", "--node=n", "--nproc-per-node=2", f"--checkpoint-dir={sandbox.home / 'shared'}")
+    flags = (
+        f"--job={JOB}",
+        "--node=n",
+        "--nproc-per-node=2",
+        f"--checkpoint-dir={sandbox.home / 'shared'}",
+    )
     try:
         launcher = sandbox.start("run", "--ring", *flags, "train.py", ".", "0.05", "100000", "-1")
         wait_until_training_together(StepLog(sandbox.directory), 2)
@@ -107,13 +126,16 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredJob]:
         sandbox.clean()
 
 
-@pytest.mark.parametrize("name", ["", "expired", "neighbour", "foreign", "revoked"], ids=lambda name: name or "none")
+@pytest.mark.parametrize(
+    "name", ["", "expired", "neighbour", "foreign", "revoked"], ids=lambda name: name or "none"
+)
 def test_broker_and_worker_reject_an_invalid_key(job: SecuredJob, name: str) -> None:
     key = name and job.keys[name]
     with pytest.raises(Unauthorized):
         read_events(job.broker_url, key)
     with pytest.raises(Refused) as refused:
-        connect_to_worker(job.worker_address, key, job.secret)  # The job's secret does not replace a key.
+        # The job's secret does not replace a key.
+        connect_to_worker(job.worker_address, key, job.secret)
     wait_for_text(job.worker_log, str(refused.value))
 
 
@@ -131,7 +153,10 @@ def test_broker_rejects_an_invalid_key_when_the_client_skips_its_own_check(
 
 def test_recorded_sessions_are_encrypted_and_cannot_be_replayed(job: SecuredJob) -> None:
     broker = job.broker_url.removeprefix("nats://")
-    with contextlib.closing(Tap(broker)) as to_broker, contextlib.closing(Tap(job.worker_address)) as to_worker:
+    with (
+        contextlib.closing(Tap(broker)) as to_broker,
+        contextlib.closing(Tap(job.worker_address)) as to_worker,
+    ):
         read_events(f"nats://{to_broker.address}", job.keys["node"])
         connect_to_worker(to_worker.address, job.keys["node"], job.secret)
     assert JOB.encode() not in to_broker.sent + to_worker.sent
@@ -146,7 +171,11 @@ def test_dashboard_rejects_requests_without_the_token_or_from_other_sites(job: S
     with job.dashboard() as (client, token):
         bearer = {"authorization": f"Bearer {token}"}
         for path in (*DASHBOARD_PATHS, "/stream", "/output", "/report", f"/runs?token={token}"):
-            for headers in ({}, {"authorization": "Bearer x"}, bearer | {"sec-fetch-site": "same-site"}):
+            for headers in (
+                {},
+                {"authorization": "Bearer x"},
+                bearer | {"sec-fetch-site": "same-site"},
+            ):
                 assert client.get(path, headers=headers).status_code == 401
         assert client.get("/page/%2e%2e/runs").status_code == 404
         client.headers.update(bearer)
@@ -158,7 +187,11 @@ def test_rejected_peers_do_not_disturb_the_ring(job: SecuredJob) -> None:
     events = job.events()
     assert not [event for event in events if isinstance(event, RingBroken)]
     # The workers form one ring, which never changes.
-    modes = [event.mode for event in events if isinstance(event, WorldChanged) and event.status == "running"]
+    modes = [
+        event.mode
+        for event in events
+        if isinstance(event, WorldChanged) and event.status == "running"
+    ]
     assert modes == ["ring"]
 
 
@@ -167,22 +200,42 @@ def test_job_leaks_no_secret(job: SecuredJob) -> None:
     with job.dashboard() as (client, token):
         client.headers["authorization"] = f"Bearer {token}"
         dashboard = "".join(client.get(path).raise_for_status().text for path in DASHBOARD_PATHS)
-    events, processes, violations = job.events(), sandbox.processes(), permission_violations(sandbox.home)
+    events, processes, violations = (
+        job.events(),
+        sandbox.processes(),
+        permission_violations(sandbox.home),
+    )
     environments = b"".join(Path(f"/proc/{pid}/environ").read_bytes() for pid in processes)
     sandbox.call("stop", f"--job={JOB}")
     assert job.launcher.wait(TIMEOUT) == 143, job.launcher.shown
     assert permission_violations(sandbox.home) == violations
 
     assert [path for path in sandbox.home.rglob("*") if path.stat().st_mode & 0o077] == []
-    files = [path for top in (job.directory, sandbox.home / "shared") for path in top.rglob("*") if path.is_file()]
+    files = [
+        path
+        for top in (job.directory, sandbox.home / "shared")
+        for path in top.rglob("*")
+        if path.is_file()
+    ]
     assert {".log", ".jsonl", ".safetensors", ".blk"} <= {file.suffix for file in files}
     contents = {str(file): file.read_bytes() for file in files if file.name != "monitor.token"}
-    visible = {"output": job.launcher.shown, "events": events, "command lines": processes, "dashboard": dashboard}
+    visible = {
+        "output": job.launcher.shown,
+        "events": events,
+        "command lines": processes,
+        "dashboard": dashboard,
+    }
     contents |= {name: str(value).encode() for name, value in visible.items()}
 
-    key, authority = read_key(job.keys["control"]), json.loads((job.keys.directory / "authority.json").read_text())
+    key, authority = (
+        read_key(job.keys["control"]),
+        json.loads((job.keys.directory / "authority.json").read_text()),
+    )
     (credentials,) = key.credentials
-    private_key_line, signing_keys = credentials.identity.splitlines()[-3], credentials.signing.values()
+    private_key_line, signing_keys = (
+        credentials.identity.splitlines()[-3],
+        credentials.signing.values(),
+    )
     texts = (
         token,
         view_token(token),
@@ -194,5 +247,8 @@ def test_job_leaks_no_secret(job: SecuredJob) -> None:
     )
     secrets = [*map(str.encode, texts), *signing_keys, *map(base64.b64encode, signing_keys)]
     assert not any(secret in environments for secret in secrets)
-    secrets.append(job.secret.encode())  # Child processes may receive this one in their environment.
-    assert [name for name, data in contents.items() if any(secret in data for secret in secrets)] == []
+    # Child processes may receive this one in their environment.
+    secrets.append(job.secret.encode())
+    assert [
+        name for name, data in contents.items() if any(secret in data for secret in secrets)
+    ] == []

@@ -51,9 +51,23 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedJob]:
     sandbox = Sandbox(tmp_path_factory.mktemp("traced"))
     script = str(sandbox.script("train.py", SCRIPT))
     with collector() as traces:
-        env = sandbox.env | {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url, "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"}
+        env = sandbox.env | {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
+            "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip",
+        }
         try:
-            run = sandbox.start("run", "--ring", "--job", "t", "--nproc-per-node", "3", "--node", "n", script, env=env)
+            run = sandbox.start(
+                "run",
+                "--ring",
+                "--job",
+                "t",
+                "--nproc-per-node",
+                "3",
+                "--node",
+                "n",
+                script,
+                env=env,
+            )
             wait_for_trace(traces, run, "node.started", first_commits=3)
             victim = kill_last_worker(sandbox)
             wait_for_trace(traces, run, "worker.died", first_commits=2)
@@ -62,7 +76,11 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedJob]:
             run.signal(signal.SIGINT)
             assert run.wait(TIMEOUT) == 130, run.shown
             yield TracedJob(
-                sandbox, traces, victim, trace_of(traces, "worker.died"), trace_of(traces, "worker.started")
+                sandbox,
+                traces,
+                victim,
+                trace_of(traces, "worker.died"),
+                trace_of(traces, "worker.started"),
             )
         finally:
             sandbox.clean()
@@ -79,13 +97,26 @@ def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: Trace
         assert {s.instance for s in job.death if s.name == name} == survivors, describe(job.death)
     commit = next(s for s in job.death if s.name == "ring.first_commit")
     recomputed = [s for s in job.death if s.name == "step.recompute"]
-    assert len({s.attributes["reknit.slot"] for s in recomputed}) == commit.attributes["reknit.computed_again"]
+    assert (
+        len({s.attributes["reknit.slot"] for s in recomputed})
+        == commit.attributes["reknit.computed_again"]
+    )
     assert {s.attributes["reknit.step"] for s in recomputed} <= {commit.attributes["reknit.step"]}
 
 
 def test_join_is_one_trace_from_process_start_to_first_commit(job: TracedJob) -> None:
-    phases = ["worker.start", "worker.prepare", "worker.sync", "worker.catch_up", "ring.link", "ring.handshake"]
-    assert [s.name for s in job.join if s.instance == job.victim] == [*phases, "ring.first_commit"], describe(job.join)
+    phases = [
+        "worker.start",
+        "worker.prepare",
+        "worker.sync",
+        "worker.catch_up",
+        "ring.link",
+        "ring.handshake",
+    ]
+    assert [s.name for s in job.join if s.instance == job.victim] == [
+        *phases,
+        "ring.first_commit",
+    ], describe(job.join)
     assert not [s for s in job.join if s.error], describe(job.join)
 
 
@@ -95,7 +126,8 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
     for spans in incidents(job.collector):
         assert len({s.span for s in spans}) == len(spans), describe(spans)
         (root,) = (s for s in spans if not s.parent)
-        assert len(spans) > 1 or root.name == "checkpoint", describe(spans)  # Only its committer traces a checkpoint.
+        # Only its committer traces a checkpoint.
+        assert len(spans) > 1 or root.name == "checkpoint", describe(spans)
         assert {s.parent for s in spans} <= {"", root.span}, describe(spans)
         assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
@@ -108,9 +140,13 @@ def test_step_trace_has_the_phases_of_all_workers(job: TracedJob) -> None:
     for spans in complete_steps(job.collector):
         (root,) = (s for s in spans if not s.parent)
         assert {s.parent for s in spans} == {"", root.span}, describe(spans)
-        assert {s.attributes["reknit.slot"] for s in spans if s.name == "step.backward"} == set(range(6))
+        assert {s.attributes["reknit.slot"] for s in spans if s.name == "step.backward"} == set(
+            range(6)
+        )
         for instance in {s.instance for s in spans}:
-            phases = [s.name.removeprefix("step.") for s in spans if s.instance == instance and s.parent]
+            phases = [
+                s.name.removeprefix("step.") for s in spans if s.instance == instance and s.parent
+            ]
             slots = ["data", "forward", "backward"] * phases.count("data")
             assert phases == ["optimizer", "script", *slots, "reduce"], describe(spans)
 
@@ -120,12 +156,22 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     for span in spans:
         assert {"host.id", "host.name", "host.ip", "ip", "service.version"} <= set(span.resource)
         assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
-    assert {s.instance for s in spans} == {"n", "n-0", "n-1", "n-2", "membership", "shards", "monitor"}
+    assert {s.instance for s in spans} == {
+        "n",
+        "n-0",
+        "n-1",
+        "n-2",
+        "membership",
+        "shards",
+        "monitor",
+    }
     assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
 
 
 def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox) -> None:
-    """Jaeger moves a span from another host into its parent's interval, which would distort the recovery."""
+    """Jaeger moves a span from another host into its parent's interval, which would distort the
+    recovery.
+    """
     sandbox.script("train.py", SCRIPT)
     with collector() as traces:
         runs = []
@@ -135,7 +181,11 @@ def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox)
                 "OTEL_RESOURCE_ATTRIBUTES": f"host.id=host-{node},ip=10.0.0.{ord(node)}",
             }
             size = ("--nnodes", "2", "--nproc-per-node", "2")
-            runs.append(sandbox.start("run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env))
+            runs.append(
+                sandbox.start(
+                    "run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env
+                )
+            )
         wait_for_trace(traces, runs[0], "node.started", first_commits=4)
         kill_last_worker(sandbox)
         wait_for_trace(traces, runs[0], "worker.died", first_commits=3)
@@ -153,7 +203,9 @@ def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox)
 def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(sandbox: Sandbox) -> None:
     env = sandbox.env | WITHOUT_TORCH | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
     sandbox.open("gate")
-    run = sandbox.call("run", "--ring", "--job", "t", str(sandbox.script("s.py", GATED_RING)), env=env)
+    run = sandbox.call(
+        "run", "--ring", "--job", "t", str(sandbox.script("s.py", GATED_RING)), env=env
+    )
     assert "Traceback" not in run.shown
     assert sum("4317" in line and "4318" in line for line in run.err) == 1
 
@@ -173,13 +225,21 @@ def trace_of(traces: Collector, root: str) -> list[Span]:
 
 def wait_for_trace(traces: Collector, run: Command, root: str, *, first_commits: int) -> None:
     try:
-        until(lambda: count(trace_of(traces, root), "ring.first_commit") >= first_commits, root, TIMEOUT, every=0.2)
+        until(
+            lambda: count(trace_of(traces, root), "ring.first_commit") >= first_commits,
+            root,
+            TIMEOUT,
+            every=0.2,
+        )
     except AssertionError as error:
         raise AssertionError(f"{error}\n{describe(traces.spans)}\n{run.shown}") from None
 
 
 def by_trace(traces: Collector) -> list[list[Span]]:
-    return [list(group) for _, group in groupby(sorted(traces.spans, key=lambda s: s.trace), key=lambda s: s.trace)]
+    return [
+        list(group)
+        for _, group in groupby(sorted(traces.spans, key=lambda s: s.trace), key=lambda s: s.trace)
+    ]
 
 
 def incidents(traces: Collector) -> list[list[Span]]:
@@ -189,7 +249,11 @@ def incidents(traces: Collector) -> list[list[Span]]:
 
 def complete_steps(traces: Collector) -> list[list[Span]]:
     """Return the traces of the steps in which all three workers took part."""
-    return [spans for spans in by_trace(traces) if count(spans, "step") and count(spans, "step.reduce") == 3]
+    return [
+        spans
+        for spans in by_trace(traces)
+        if count(spans, "step") and count(spans, "step.reduce") == 3
+    ]
 
 
 def count(spans: list[Span], name: str) -> int:
@@ -198,7 +262,7 @@ def count(spans: list[Span], name: str) -> int:
 
 def describe(spans: list[Span]) -> str:
     return "\n".join(
-        f"{s.trace[:6]} {s.start / 1e6:.3f} +{(s.end - s.start) / 1e6:.3f} {s.instance} {s.name} {s.error} "
-        f"{s.attributes}"
+        f"{s.trace[:6]} {s.start / 1e6:.3f} +{(s.end - s.start) / 1e6:.3f} {s.instance} {s.name} "
+        f"{s.error} {s.attributes}"
         for s in sorted(spans, key=lambda s: (s.trace, s.start))
     )

@@ -8,7 +8,8 @@ from support.job_events import JobEvents
 from support.launchers import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
-# The argument selects the evaluation in which n-1 hangs. The other workers start to evaluate once it does.
+# The argument selects the evaluation in which n-1 hangs. The other workers start to evaluate once
+# it does.
 SCRIPT = """
 import pathlib, sys, time
 import torch
@@ -58,14 +59,22 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     return run_alone(sandbox, sandbox.script("train.py", SCRIPT), "none")
 
 
-def test_worker_is_evicted_when_it_hangs_in_evaluation(sandbox: Sandbox, baseline: set[str]) -> None:
-    node = start_ring(sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "middle")
+def test_worker_is_evicted_when_it_hangs_in_evaluation(
+    sandbox: Sandbox, baseline: set[str]
+) -> None:
+    node = start_ring(
+        sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "middle"
+    )
     assert finish(node) == baseline
-    assert JobEvents(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), node.shown
+    assert JobEvents(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), (
+        node.shown
+    )
     sandbox.assert_no_processes()
 
 
-def test_job_fails_with_stack_when_worker_hangs_after_last_step(sandbox: Sandbox, baseline: set[str]) -> None:
+def test_job_fails_with_stack_when_worker_hangs_after_last_step(
+    sandbox: Sandbox, baseline: set[str]
+) -> None:
     node = start_ring(sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "last")
     assert finish(node, code=1) == baseline
     assert "time.sleep(10000)" in node.shown

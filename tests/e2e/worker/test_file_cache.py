@@ -53,7 +53,11 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
         read = source.total
         job.kill_node("c")
         killed_at = max(s.step for s in job.steps())
-        until(lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_PER_EPOCH, "three more epochs", TIMEOUT)
+        until(
+            lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_PER_EPOCH,
+            "three more epochs",
+            TIMEOUT,
+        )
         assert source.total == read, "files were read from the source again"
         job.stop()
         job.check()

@@ -48,7 +48,9 @@ with reknit.join(state) as ring:
 """
 
 
-def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_changes_gradient(sandbox: Sandbox) -> None:
+def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_changes_gradient(
+    sandbox: Sandbox,
+) -> None:
     script = sandbox.script("train.py", SCRIPT)
     node = start_ring(sandbox, 3, "--overlap", script)
     assert finish(node) == run_alone(sandbox, script)

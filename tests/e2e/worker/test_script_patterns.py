@@ -1,4 +1,7 @@
-"""Patterns that have caused bugs in other trainers. The reference is the same script without a launcher."""
+"""Patterns that have caused bugs in other trainers.
+
+The reference is the same script without a launcher.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,13 @@ def digest(model):
     return hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in model.parameters())).hexdigest()
 """
 
-# https://github.com/albumentations-team/albumentations/issues/2332: the dataset has its own random generator.
-# https://github.com/sktime/pytorch-forecasting/issues/2293: classes are numbered in the order of a set.
-# https://github.com/huggingface/transformers/issues/28544: a counter for early stopping must survive a failure.
-# https://github.com/NVIDIA-NeMo/Speech/issues/4300: all processes prepare the data.
-# https://github.com/Lightning-AI/pytorch-lightning/pull/5629: each process names the output directory differently.
-# https://github.com/mosaicml/composer/issues/51: a thread pool is never shut down.
+# https://github.com/albumentations-team/albumentations/issues/2332: the dataset has its own random
+# generator. https://github.com/sktime/pytorch-forecasting/issues/2293: classes are numbered in the
+# order of a set. https://github.com/huggingface/transformers/issues/28544: a counter for early
+# stopping must survive a failure. https://github.com/NVIDIA-NeMo/Speech/issues/4300: all processes
+# prepare the data. https://github.com/Lightning-AI/pytorch-lightning/pull/5629: each process names
+# the output directory differently. https://github.com/mosaicml/composer/issues/51: a thread pool is
+# never shut down.
 CLASSIFIER = """
 from concurrent.futures import ThreadPoolExecutor
 import loss_scale
@@ -117,13 +121,17 @@ with reknit.join(state) as ring:
 """
 
 
-def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(sandbox: Sandbox) -> None:
+def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(
+    sandbox: Sandbox,
+) -> None:
     """The replacement runs the sources as they were when the run started."""
     sandbox.script("loss_scale.py", "value = 1.0")
     script = sandbox.script("train.py", PREAMBLE + CLASSIFIER)
     expected = run_alone(sandbox, script)
     assert finish(start_ring(sandbox, 3, script)) == expected
-    assert len(list((sandbox.directory / "runs").iterdir())) == 2, "each run should have one directory"
+    assert len(list((sandbox.directory / "runs").iterdir())) == 2, (
+        "each run should have one directory"
+    )
     events = JobEvents(sandbox, JOB)
     assert events.of("worker.caught_up", worker="n-2")
     for kind in ("worker.failed", "worker.diverged", "world.refused", "job.inexact"):
@@ -136,7 +144,9 @@ def test_compiled_gan_matches_plain_run(sandbox: Sandbox) -> None:
     assert finish(start_ring(sandbox, 2, script)) == run_alone(sandbox, script)
 
 
-def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(sandbox: Sandbox) -> None:
+def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(
+    sandbox: Sandbox,
+) -> None:
     script = sandbox.script("train.py", PREAMBLE + UNSEEDED)
     printed = finish(start_ring(sandbox, 2, "--checkpoint-every-steps", "5", script, "2"))
     printed |= finish(start_ring(sandbox, 2, "--resume", "latest", script, "3"))

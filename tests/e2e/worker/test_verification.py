@@ -1,4 +1,7 @@
-"""Jobs whose workers disagree. The reference is the same script without a launcher and without faults."""
+"""Jobs whose workers disagree.
+
+The reference is the same script without a launcher and without faults.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,8 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     tensors = (*model.state_dict().values(), *(t for state in optimizer.state.values() for t in state.values()))
     print("RESULT", hashlib.sha256(b"".join(t.numpy().tobytes() for t in tensors)).hexdigest(), flush=True)
 """
-EXPONENT = "23"  # The lowest bit of the first element's exponent, which doubles or halves the element.
+# The lowest bit of the first element's exponent, which doubles or halves the element.
+EXPONENT = "23"
 FLIP_BIT = ("debug", "chaos", "flip-bit", "--job", JOB)
 
 
@@ -71,13 +75,17 @@ def _script(sandbox: Sandbox) -> None:
 
 def follow_training(sandbox: Sandbox, node: Command) -> JobEvents:
     until(
-        lambda: (sandbox.directory / "training").exists() or node.process.poll() is not None, "the first step", TIMEOUT
+        lambda: (sandbox.directory / "training").exists() or node.process.poll() is not None,
+        "the first step",
+        TIMEOUT,
     )
     assert node.process.poll() is None, node.shown
     return JobEvents(sandbox, JOB, follow=True)
 
 
-def test_workers_with_different_data_or_arithmetic_are_evicted(sandbox: Sandbox, baseline: set[str]) -> None:
+def test_workers_with_different_data_or_arithmetic_are_evicted(
+    sandbox: Sandbox, baseline: set[str]
+) -> None:
     """The faults show at registration, in step 0 and in step 1."""
     sandbox.open("gate")
     faults = '{"n-1": "swapped", "n-2": "arithmetic", "n-3": "reordered"}'
@@ -100,11 +108,15 @@ def test_unseeded_generator_is_reported_and_no_worker_is_evicted(sandbox: Sandbo
     assert not JobEvents(sandbox, JOB).of("world.refused")
 
 
-def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(sandbox: Sandbox, baseline: set[str]) -> None:
+def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(
+    sandbox: Sandbox, baseline: set[str]
+) -> None:
     node = start_ring(sandbox, 3, "--allow-chaos", "--checkpoint-every-steps", "5", "train.py")
     events = follow_training(sandbox, node)
     assert "n-0" in sandbox.call(*FLIP_BIT, "--worker", "n-7", code=2).shown
-    assert "weights" in sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "weight", code=2).shown
+    assert (
+        "weights" in sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "weight", code=2).shown
+    )
 
     for worker, target in (("n-0", "moments"), ("n-1", "result")):
         events.wait_for("shards.committed", len(events.of("shards.committed")) + 2)
@@ -113,7 +125,9 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(sandbox: Sandb
         events.wait_for("worker.diverged", worker=worker, node="n")
         events.wait_for("worker.caught_up", caught_up + 1, worker=worker)
         events.wait_for("monitor.alert", alert="worker-diverged", subject=worker)
-    events.wait_for("monitor.alert", alert="worker-diverged", variant="repeated", severity="critical")
+    events.wait_for(
+        "monitor.alert", alert="worker-diverged", variant="repeated", severity="critical"
+    )
     assert events.of("ring.broken", diverged=True)
     assert not events.of("worker.failed")
 
@@ -131,10 +145,14 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(sandbox: Sandb
 
 
 def test_node_with_different_thread_count_is_rejected(sandbox: Sandbox, baseline: set[str]) -> None:
-    first = start_ring(sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=1", "train.py", node="a")
+    first = start_ring(
+        sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=1", "train.py", node="a"
+    )
     follow_training(sandbox, first)
     assert "--allow-chaos" in sandbox.call(*FLIP_BIT, "--worker", "a-0", code=2).shown
-    second = start_ring(sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=2", "train.py", node="b")
+    second = start_ring(
+        sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=2", "train.py", node="b"
+    )
     assert second.wait(TIMEOUT) != 0, second.shown
     assert "numerics.threads" in second.shown
     sandbox.open("gate")
@@ -142,7 +160,9 @@ def test_node_with_different_thread_count_is_rejected(sandbox: Sandbox, baseline
     assert sandbox.json("status", "--job", JOB)["inexact"] == {}
 
 
-def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(sandbox: Sandbox) -> None:
+def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(
+    sandbox: Sandbox,
+) -> None:
     flags = ("--nnodes=1:2", "--last-call=0", "--numerics=relaxed")
     first = start_ring(sandbox, 1, *flags, "--threads=1", "train.py", node="a")
     events = follow_training(sandbox, first)

@@ -1,4 +1,6 @@
-"""The private APIs of the standard library that reknit uses exist in this Python, and do what reknit expects."""
+"""The private APIs of the standard library that reknit uses exist in this Python, and do what
+reknit expects.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,8 @@ from pathlib import Path
 from reknit._compat import stdlib_internals
 from support.timeouts import TIMEOUT
 
-# Nearly every allocation of the sampler starts a collection, which releases the GIL as a tensor's finalizer does.
+# Nearly every allocation of the sampler starts a collection, which releases the GIL as a tensor's
+# finalizer does.
 SAMPLER = """
 import gc, threading, time
 from reknit._compat.stdlib_internals import thread_stack
@@ -124,8 +127,12 @@ os._exit(0)
 
 
 def run_python(*arguments: str | Path) -> str:
-    """Run Python until it and all of its descendants have closed their output, and return that output."""
-    result = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=False)
+    """Run Python until it and all of its descendants have closed their output, and return that
+    output.
+    """
+    result = subprocess.run(
+        [sys.executable, *arguments], capture_output=True, text=True, check=False
+    )
     assert result.returncode == 0, result.stderr
     return result.stdout
 
@@ -133,7 +140,8 @@ def run_python(*arguments: str | Path) -> str:
 def test_forkserver_functions(tmp_path: Path) -> None:
     script = tmp_path / "forkservers.py"
     script.write_text(FORKSERVERS)
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # `tmp_path` can be too long for a socket.
+    # `tmp_path` can be too long for a socket.
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         run_python(script, directory)
 
 

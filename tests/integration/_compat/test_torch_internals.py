@@ -1,4 +1,6 @@
-"""The private APIs of torch that reknit uses exist in the installed version, and do what reknit expects."""
+"""The private APIs of torch that reknit uses exist in the installed version, and do what reknit
+expects.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,11 @@ from support.launchers import Sandbox
 
 
 def doctor_findings(sandbox: Sandbox) -> list[dict[str, str]]:
-    return [finding for finding in sandbox.json("doctor", code=None) if finding["what"] == "torch features"]
+    return [
+        finding
+        for finding in sandbox.json("doctor", code=None)
+        if finding["what"] == "torch features"
+    ]
 
 
 @pytest.mark.slow
@@ -65,13 +71,17 @@ def test_dynamo_module_exists() -> None:
 
 
 @pytest.mark.parametrize("reduce_dtype", [None, torch.float64])
-def test_unreduced_gradients_are_found_until_fsdp_reduces_them(reduce_dtype: torch.dtype | None) -> None:
+def test_unreduced_gradients_are_found_until_fsdp_reduces_them(
+    reduce_dtype: torch.dtype | None,
+) -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         model = nn.Sequential(nn.Linear(2, 2))
         policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=reduce_dtype)
         for module in (model[0], model):
-            fsdp.fully_shard(module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy)
+            fsdp.fully_shard(
+                module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy
+            )
         assert not torch_internals.has_unreduced_gradients(model)
         for sync in (False, True):
             model.set_requires_gradient_sync(sync)
@@ -120,7 +130,9 @@ def test_data_loading_functions() -> None:
         wrapped = torch_internals.exception_wrapper()(where="in a test")
     with pytest.raises(ValueError, match="in a test"):
         wrapped.reraise()
-    loader = DataLoader(torch.utils.data.TensorDataset(torch.ones(2)), num_workers=1, persistent_workers=True)
+    loader = DataLoader(
+        torch.utils.data.TensorDataset(torch.ones(2)), num_workers=1, persistent_workers=True
+    )
     iterator = iter(loader)
     torch_internals.stop_loader_processes(loader, iterator)
     assert iterator._shutdown  # type: ignore[attr-defined]
@@ -139,13 +151,22 @@ def test_process_group_functions() -> None:
 
 
 def test_backend_functions() -> None:
-    """Only NCCL implements coalescing, so without a GPU this can only check that the methods exist."""
+    """Only NCCL implements coalescing, so without a GPU this can only check that the methods
+    exist.
+    """
     backend = torch._C._distributed_c10d.Backend
-    assert all(hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv"))
+    assert all(
+        hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv")
+    )
     assert hasattr(dist.Work, "block_current_stream")
     options = dist.ProcessGroupGloo._Options()
     torch_internals.set_backend_timeout(options, datetime.timedelta(seconds=7))
-    assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1, _with_loopback(options)).options._timeout.seconds == 7
+    assert (
+        dist.ProcessGroupGloo(
+            dist.HashStore(), 0, 1, _with_loopback(options)
+        ).options._timeout.seconds
+        == 7
+    )
 
 
 def _with_loopback(options: object) -> object:
@@ -155,7 +176,10 @@ def _with_loopback(options: object) -> object:
 
 def test_wrapper_prefixes_are_those_of_torch() -> None:
     wrapped = (torch.compile(nn.Linear(1, 1), backend="eager"), checkpoint_wrapper(nn.Linear(1, 1)))
-    prefixes = {next(nn.Sequential(module).named_parameters())[0][2:].removesuffix("weight") for module in wrapped}
+    prefixes = {
+        next(nn.Sequential(module).named_parameters())[0][2:].removesuffix("weight")
+        for module in wrapped
+    }
     assert prefixes | {FSDP_PREFIX} == set(torch_internals.WRAPPER_PREFIXES)
 
 

@@ -26,8 +26,17 @@ def run(source: str, **more: object) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_json_output_converts_non_finite_and_numpy_values(capsys: pytest.CaptureFixture[str]) -> None:
-    output.document({"a": float("nan"), "b": [float("inf"), 1.5, (1,)], "ü": None, "n": [np.bool_(True), np.int64(3)]})
+def test_json_output_converts_non_finite_and_numpy_values(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    output.document(
+        {
+            "a": float("nan"),
+            "b": [float("inf"), 1.5, (1,)],
+            "ü": None,
+            "n": [np.bool_(True), np.int64(3)],
+        }
+    )
     shown = capsys.readouterr().out
     assert json.loads(shown) == {"a": "nan", "b": ["inf", 1.5, [1]], "ü": None, "n": [True, 3]}
     assert "ü" in shown
@@ -65,7 +74,10 @@ def test_broken_pipe_is_not_fatal() -> None:
         print("continued", file=sys.stderr)
     """
     process = subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(source)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", textwrap.dedent(source)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     )
     assert process.stdout is not None
     process.stdout.readline()
@@ -105,7 +117,10 @@ def test_blocked_stdout_does_not_block_caller() -> None:
         screen.close(0.5)
     """
     process = subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(source)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", textwrap.dedent(source)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     )
     try:
         assert process.stderr is not None

@@ -50,7 +50,9 @@ async def test_outdated_broker_is_rejected(tmp_path: Path, monkeypatch: pytest.M
 async def test_non_ascii_credentials_are_supported(tmp_path: Path) -> None:
     store = BrokerStore(tmp_path / "größe")
     store.path.mkdir()
-    unusual = Credentials(server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü")
+    unusual = Credentials(
+        server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü"
+    )
     store.credentials(unusual)
     broker = Broker(store.path)
     try:

@@ -61,7 +61,8 @@ async def test_headers_follow_cloudevents_spec(endpoint: Endpoint) -> None:
 
 async def test_large_event_is_compressed_and_round_trips(endpoint: Endpoint) -> None:
     members = tuple(
-        Member(worker=f"n{i}-0", incarnation=1, node=f"n{i}", pid=i, address=f"10.0.0.{i}:1") for i in range(250)
+        Member(worker=f"n{i}-0", incarnation=1, node=f"n{i}", pid=i, address=f"10.0.0.{i}:1")
+        for i in range(250)
     )
     event = WorldChanged(generation=1, run="r", status="running", members=members)
     async with joined(endpoint) as bus:
@@ -92,7 +93,9 @@ async def test_exactly_one_concurrent_compare_and_set_succeeds(endpoint: Endpoin
             before = await buses[0].last("j", WorldChanged)
             results = await asyncio.gather(
                 *(
-                    bus.publish("j", world(generation, bus.source), expect_last=before.seq if before else 0)
+                    bus.publish(
+                        "j", world(generation, bus.source), expect_last=before.seq if before else 0
+                    )
                     for bus in buses
                 ),
                 return_exceptions=True,
@@ -105,7 +108,11 @@ async def test_exactly_one_concurrent_compare_and_set_succeeds(endpoint: Endpoin
             assert last.event == world(generation, won[0])
         received: list[Received] = []
         await buses[0].follow(received.append, areas=["world"])
-        assert [r.event.generation for r in received if isinstance(r.event, WorldChanged)] == [1, 2, 3]
+        assert [r.event.generation for r in received if isinstance(r.event, WorldChanged)] == [
+            1,
+            2,
+            3,
+        ]
     finally:
         for bus in buses:
             await bus.close()
@@ -136,7 +143,8 @@ async def test_oversized_event_is_rejected_without_blocking_outbox(endpoint: End
         text = noise.randbytes(9 << 20).hex()
         big = Alert(alert="a", subject="s", state="raised", severity="info", reason=text)
         with pytest.raises(
-            ReknitError, match=r"bytes on reknit\.j\.monitor\.alert exceeds the broker's limit of 8388608"
+            ReknitError,
+            match=r"bytes on reknit\.j\.monitor\.alert exceeds the broker's limit of 8388608",
         ):
             await bus.publish("j", big)
         bus.post("j", big)
@@ -144,7 +152,9 @@ async def test_oversized_event_is_rejected_without_blocking_outbox(endpoint: End
         assert await bus.flush(10.0)
         assert bus.dropped == {"refused": 1}
         assert numbers(await bus.backlog()) == [1]
-        fits = Alert(alert="a", subject="s", state="raised", severity="info", reason=text[: 7 << 20])
+        fits = Alert(
+            alert="a", subject="s", state="raised", severity="info", reason=text[: 7 << 20]
+        )
         await bus.publish("j", fits)
         assert (await bus.backlog())[-1].event == fits
 
@@ -168,7 +178,9 @@ async def test_invalid_areas_are_rejected(endpoint: Endpoint) -> None:
                 await bus.follow(lambda _: None, areas=areas)
 
 
-async def test_follower_skips_undecodable_messages(endpoint: Endpoint, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_follower_skips_undecodable_messages(
+    endpoint: Endpoint, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with joined(endpoint) as bus:
         received: list[Received] = []
         await bus.follow(received.append)
@@ -183,11 +195,16 @@ async def test_follower_skips_undecodable_messages(endpoint: Endpoint, capsys: p
         ]
         for data in bad:
             await bus._connection.request("reknit.j.job.scaled", data)
-        await bus._connection.request("reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1)))
+        await bus._connection.request(
+            "reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1))
+        )
         await bus.publish("j", numbered(1))
         await until(lambda: received, "the valid event")
         assert numbers(received) == [1]
-        assert bus.unreadable == {"reknit.j.job.scaled": len(bad), "reknit.j.job.scaled.too.long": 1}
+        assert bus.unreadable == {
+            "reknit.j.job.scaled": len(bad),
+            "reknit.j.job.scaled.too.long": 1,
+        }
         assert "subject=reknit.j.job.scaled " in capsys.readouterr().err
         assert numbers(await bus.backlog()) == [1]
 
@@ -211,8 +228,12 @@ async def test_heartbeats_are_delivered_but_not_stored(endpoint: Endpoint) -> No
         received: list[tuple[str, AnyHeartbeat]] = []
         await other.subscribe_heartbeats(lambda job, heartbeat: received.append((job, heartbeat)))
         only: list[tuple[str, AnyHeartbeat]] = []
-        await other.subscribe_heartbeats(lambda job, heartbeat: only.append((job, heartbeat)), job="k")
-        worker = WorkerHeartbeat(worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan"))
+        await other.subscribe_heartbeats(
+            lambda job, heartbeat: only.append((job, heartbeat)), job="k"
+        )
+        worker = WorkerHeartbeat(
+            worker="w1", incarnation=1, generation=2, step=3, committed=3, loss=float("nan")
+        )
         node = NodeHeartbeat(node="n1", workers={"w1": "S"})
         await bus._connection.publish("reknit.j.heartbeat.w1", b"junk")
         await bus.send_heartbeat("j", worker)
@@ -295,11 +316,16 @@ async def test_disconnects_are_reported_after_broker_restart(broker: Broker) -> 
         await until(lambda: reconnects, "the system connection")
         other = await Bus.connect(broker.endpoint, source="w8")
         await other.close()
-        await until(lambda: "w8" in [name for _, name in disconnects], "the disconnect advisory after the restart")
+        await until(
+            lambda: "w8" in [name for _, name in disconnects],
+            "the disconnect advisory after the restart",
+        )
 
 
 async def test_broker_without_system_account_is_supported(tmp_path: Path) -> None:
-    """With only a URL and credentials for an external broker, everything works except disconnect advisories."""
+    """With only a URL and credentials for an external broker, everything works except disconnect
+    advisories.
+    """
 
     def plain(config: dict) -> None:  # type: ignore[type-arg]
         user = config.pop("accounts")["REKNIT"]["users"][0]
@@ -314,14 +340,22 @@ async def test_broker_without_system_account_is_supported(tmp_path: Path) -> Non
             assert not await bus.disconnects(lambda *_: None)
             await bus.publish("j", numbered(1))
             assert numbers(await bus.backlog()) == [1]
-        wrong = Endpoint(url=end.url, user=end.user, password=end.password, system_user="system", system_password="x")
+        wrong = Endpoint(
+            url=end.url,
+            user=end.user,
+            password=end.password,
+            system_user="system",
+            system_password="x",
+        )
         async with joined(wrong) as bus:
             assert not await bus.disconnects(lambda *_: None)
     finally:
         broker.stop()
 
 
-async def test_full_outbox_drops_and_counts_events(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_outbox_drops_and_counts_events(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(outbox, "CAPACITY", 10)
     async with joined(broker.endpoint) as bus:
         broker.kill()
@@ -364,7 +398,9 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
             await bus.backlog(deadline=0.2)
         with pytest.raises(ControlPlaneUnreachable):
             await bus.follow(lambda _received: None, from_seq=0, deadline=0.0)
-        following = asyncio.create_task(bus.follow(lambda _received: None, from_seq=0, deadline=30.0))
+        following = asyncio.create_task(
+            bus.follow(lambda _received: None, from_seq=0, deadline=30.0)
+        )
         reading = asyncio.create_task(bus.backlog(deadline=30.0))
         lookup = asyncio.create_task(bus.last("j", WorldChanged, deadline=30.0))
         await asyncio.sleep(0.1)
@@ -383,6 +419,7 @@ async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) 
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
         await bus._connection.request("reknit.j.world.changed", b"\xc1")
-        with pytest.raises(StaleWorld):  # A valid event was stored since `first`, so this still conflicts.
+        # A valid event was stored since `first`, so this still conflicts.
+        with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
         await bus.publish("j", world(3), expect_last=second)

@@ -46,7 +46,9 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     assert bus.client_id > 0
     assert len(bus.call(lambda b: b.backlog(job="j"))) == 50
     heartbeats: list[object] = []
-    bus.call(lambda b: b.subscribe_heartbeats(lambda job, heartbeat: heartbeats.append((job, heartbeat))))
+    bus.call(
+        lambda b: b.subscribe_heartbeats(lambda job, heartbeat: heartbeats.append((job, heartbeat)))
+    )
     heartbeat = NodeHeartbeat(node="n")
     bus.send_heartbeat("j", heartbeat)
     wait_until(lambda: heartbeats == [("j", heartbeat)], "the heartbeat")

@@ -1,4 +1,7 @@
-"""The private parts of nats-py that reknit uses still exist. The security tests use them over TLS."""
+"""The private parts of nats-py that reknit uses still exist.
+
+The security tests use them over TLS.
+"""
 
 from __future__ import annotations
 

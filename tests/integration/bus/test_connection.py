@@ -25,7 +25,9 @@ from support.proxy import Proxy
 
 @asynccontextmanager
 async def opened(endpoint: Endpoint, timeout: float = 10.0) -> AsyncIterator[Connection]:
-    connection = await Connection.open(endpoint.url, endpoint.user, endpoint.password, name="test", timeout=timeout)
+    connection = await Connection.open(
+        endpoint.url, endpoint.user, endpoint.password, name="test", timeout=timeout
+    )
     try:
         yield connection
     finally:
@@ -44,7 +46,9 @@ async def test_unreachable_broker_times_out_and_names_address() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    with pytest.raises(ControlPlaneUnreachable, match=rf"nats://127\.0\.0\.1:{port} cannot be reached.*Refused"):
+    with pytest.raises(
+        ControlPlaneUnreachable, match=rf"nats://127\.0\.0\.1:{port} cannot be reached.*Refused"
+    ):
         await Bus.connect(Endpoint(url=f"nats://127.0.0.1:{port}"), source="t", timeout=0.3)
 
 
@@ -63,11 +67,17 @@ async def test_non_nats_server_is_reported_as_unreachable(greeting: bytes) -> No
 
 
 @pytest.mark.parametrize("command", [b"CONNECT", b"SUB ", b"PUB "])
-async def test_connect_retries_when_connection_drops_during_setup(endpoint: Endpoint, command: bytes) -> None:
-    """A client that starts while the broker is restarting retries until its timeout instead of failing."""
+async def test_connect_retries_when_connection_drops_during_setup(
+    endpoint: Endpoint, command: bytes
+) -> None:
+    """A client that starts while the broker is restarting retries until its timeout instead of
+    failing.
+    """
     async with Proxy(int(endpoint.url.rpartition(":")[2])) as proxy:
         proxy.cut_at = command
-        through = Endpoint(url=f"nats://127.0.0.1:{proxy.port}", user=endpoint.user, password=endpoint.password)
+        through = Endpoint(
+            url=f"nats://127.0.0.1:{proxy.port}", user=endpoint.user, password=endpoint.password
+        )
         async with joined(through) as bus:
             assert proxy.cut_at == b""
             await bus.publish("j", numbered(1))
@@ -97,7 +107,10 @@ async def test_connect_waits_for_broker_to_start(tmp_path: Path) -> None:
 
 
 def test_credentials_are_removed_from_displayed_address() -> None:
-    assert shown("nats://u:secret@h:1, nats://v:secret@i:2,nats://j:3") == "nats://h:1,nats://i:2,nats://j:3"
+    assert (
+        shown("nats://u:secret@h:1, nats://v:secret@i:2,nats://j:3")
+        == "nats://h:1,nats://i:2,nats://j:3"
+    )
 
 
 async def test_connect_uses_working_address_from_list(broker: Broker) -> None:
@@ -144,9 +157,13 @@ async def test_forbidden_subject_fails_immediately(tmp_path: Path) -> None:
     try:
         async with joined(broker.start()) as bus:
             start_time = time.monotonic()
-            with pytest.raises(Unauthorized, match=r"permission to publish to reknit\.j\.job\.scaled"):
+            with pytest.raises(
+                Unauthorized, match=r"permission to publish to reknit\.j\.job\.scaled"
+            ):
                 await bus.publish("j", numbered(1), deadline=60.0)
-            with pytest.raises(Forbidden, match=r"permission to subscribe to live\.reknit\.Secret\.>"):
+            with pytest.raises(
+                Forbidden, match=r"permission to subscribe to live\.reknit\.Secret\.>"
+            ):
                 await bus.follow(lambda _: None, job="Secret")
             assert time.monotonic() - start_time < 5.0
             # A forbidden outbox message is logged and dropped, so it does not block the outbox.
@@ -172,7 +189,9 @@ async def test_closed_nats_client_is_replaced_and_resubscribes(broker: Broker) -
         await until(lambda: numbers(received) == [1, 2], "the event")
 
 
-async def test_nats_client_is_replaced_when_reconnect_stalls(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nats_client_is_replaced_when_reconnect_stalls(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection_module, "_RECONNECT_STALL_TIMEOUT", 0.5)
     async with joined(broker.endpoint) as bus:
         library = bus._connection._client
@@ -185,7 +204,9 @@ async def test_nats_client_is_replaced_when_reconnect_stalls(broker: Broker, mon
 
 async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker) -> None:
     """nats-py reports a successful connection if it reads EOF instead of PONG."""
-    info = json.dumps({"server_id": "x", "version": "2.15.1", "max_payload": 1 << 20, "headers": True, "proto": 1})
+    info = json.dumps(
+        {"server_id": "x", "version": "2.15.1", "max_payload": 1 << 20, "headers": True, "proto": 1}
+    )
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(f"INFO {info}\r\n".encode())
@@ -201,12 +222,16 @@ async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker)
         server.close()
 
 
-async def test_slow_consumer_drops_are_counted_and_reported(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_consumer_drops_are_counted_and_reported(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 5)
     async with opened(broker.endpoint) as connection:
         drops: list[int] = []
         received: list[bytes] = []
-        subscription = await connection.subscribe("flood", lambda message: received.append(message.data))
+        subscription = await connection.subscribe(
+            "flood", lambda message: received.append(message.data)
+        )
         subscription.on_drop = lambda: drops.append(1)
         for n in range(200):
             await connection.publish("flood", b"%d" % n)
@@ -239,7 +264,10 @@ async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
         await bus.publish("j", numbered(0))
         os.kill(broker.pid, signal.SIGSTOP)
         try:
-            publishing = [asyncio.create_task(bus.publish("j", numbered(n), deadline=30.0)) for n in range(1, 6)]
+            publishing = [
+                asyncio.create_task(bus.publish("j", numbered(n), deadline=30.0))
+                for n in range(1, 6)
+            ]
             for n in range(6, 11):
                 bus.post("j", numbered(n))
             await asyncio.sleep(3.0)
@@ -259,7 +287,9 @@ async def test_reconnects_do_not_leak_resources(broker: Broker) -> None:
     port = int(broker.endpoint.url.rpartition(":")[2])
     async with Proxy(port) as proxy:
         end = broker.endpoint
-        through = Endpoint(url=f"nats://127.0.0.1:{proxy.port}", user=end.user, password=end.password)
+        through = Endpoint(
+            url=f"nats://127.0.0.1:{proxy.port}", user=end.user, password=end.password
+        )
         async with joined(through) as bus:
             received: list = []
             await bus.follow(received.append)
@@ -268,6 +298,8 @@ async def test_reconnects_do_not_leak_resources(broker: Broker) -> None:
                 proxy.cut()
                 await bus.publish("j", numbered(n))
                 await until(lambda n=n: len(received) == n + 1, "the event")
-                counts.append((sum(1 for _ in Path("/proc/self/fd").iterdir()), len(asyncio.all_tasks())))
+                counts.append(
+                    (sum(1 for _ in Path("/proc/self/fd").iterdir()), len(asyncio.all_tasks()))
+                )
             assert counts[-1][0] <= counts[4][0] + 4
             assert counts[-1][1] <= counts[4][1] + 6

@@ -31,10 +31,16 @@ def soon(seconds: float = 20.0) -> float:
 async def event_logs(
     endpoint: Endpoint, proxy: Proxy, *, duplicate_window: float = 120.0
 ) -> AsyncIterator[tuple[EventLog, EventLog]]:
-    """Yield two event log clients: one connected directly, and one through a proxy that can drop replies."""
+    """Yield two event log clients: one connected directly, and one through a proxy that can drop
+    replies.
+    """
     through = f"nats://127.0.0.1:{proxy.port}"
-    direct = await Connection.open(endpoint.url, endpoint.user, endpoint.password, name="direct", timeout=10)
-    lossy = await Connection.open(through, endpoint.user, endpoint.password, name="lossy", timeout=10)
+    direct = await Connection.open(
+        endpoint.url, endpoint.user, endpoint.password, name="direct", timeout=10
+    )
+    lossy = await Connection.open(
+        through, endpoint.user, endpoint.password, name="lossy", timeout=10
+    )
     one, other = (EventLog(c, duplicate_window=duplicate_window) for c in (direct, lossy))
     try:
         await one.ensure(soon())
@@ -61,13 +67,20 @@ def port_of(endpoint: Endpoint) -> int:
 
 
 async def test_compare_and_set_succeeds_when_ack_is_lost(endpoint: Endpoint) -> None:
-    """The server rejects the retry as stale, so the client must recognize that its first attempt was stored."""
+    """The server rejects the retry as stale, so the client must recognize that its first attempt
+    was stored.
+    """
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
         proxy.drop_replies = True
-        appending = asyncio.create_task(lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon()))
+        appending = asyncio.create_task(
+            lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon())
+        )
         await stored(direct)
-        # Another client appends in the meantime, so checking only the latest message would not be enough.
-        theirs = await direct.append(WORLD, b"theirs", {MSG_ID: "w2"}, expect_last=1, deadline=soon())
+        # Another client appends in the meantime, so checking only the latest message would not be
+        # enough.
+        theirs = await direct.append(
+            WORLD, b"theirs", {MSG_ID: "w2"}, expect_last=1, deadline=soon()
+        )
         proxy.drop_replies = False
         proxy.cut()
         assert await appending == 1
@@ -79,7 +92,9 @@ async def test_compare_and_set_conflict_is_detected_when_reply_is_lost(endpoint:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
         await direct.append(WORLD, b"theirs", {MSG_ID: "w2"}, expect_last=0, deadline=soon())
         proxy.drop_replies = True
-        appending = asyncio.create_task(lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon()))
+        appending = asyncio.create_task(
+            lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon())
+        )
         await asyncio.sleep(0.1)
         proxy.drop_replies = False
         proxy.cut()
@@ -126,7 +141,9 @@ async def test_append_does_not_modify_headers(endpoint: Endpoint) -> None:
 
 
 async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
-    """After the stream is deleted, the broker reports no responders and the client creates the stream again."""
+    """After the stream is deleted, the broker reports no responders and the client creates the
+    stream again.
+    """
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         await direct._call(f"STREAM.DELETE.{direct.name}")
         with pytest.raises(LogReplaced):
@@ -144,11 +161,14 @@ async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) 
 async def test_stream_from_older_version_gets_new_subjects(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         await bus.publish("job", numbered(1))
-        found = json.loads((await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data)["config"]
+        found = json.loads(
+            (await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data
+        )["config"]
         older = [s for s in found["subjects"] if ".evaluation." not in s]
         assert len(older) == len(found["subjects"]) - 1
         await bus._connection.request(
-            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, "subjects": older}).encode()
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}",
+            json.dumps({**found, "subjects": older}).encode(),
         )
     async with joined(endpoint) as bus:
         event = EvaluationFinished(run="r", evaluation="e", step=1, worker="w")
@@ -160,19 +180,30 @@ async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
     end = broker.endpoint
     connection = await Connection.open(end.url, end.user, end.password, name="t", timeout=10)
     try:
-        config = {"name": "REKNIT", "subjects": ["reknit.*.world.>"], "storage": "file", "retention": "limits"}
+        config = {
+            "name": "REKNIT",
+            "subjects": ["reknit.*.world.>"],
+            "storage": "file",
+            "retention": "limits",
+        }
         await connection.request("$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode())
-        with pytest.raises(ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"):
+        with pytest.raises(
+            ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"
+        ):
             await EventLog(connection).ensure(soon())
     finally:
         await connection.close()
 
 
 async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
-    """While the store is full, `publish` fails at its deadline and `post` waits until space is available."""
+    """While the store is full, `publish` fails at its deadline and `post` waits until space is
+    available.
+    """
     async with joined(broker.endpoint) as bus:
         config = {"max_bytes": 100, "discard": "new"}
-        found = json.loads((await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data)["config"]
+        found = json.loads(
+            (await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data
+        )["config"]
         await bus._connection.request(
             f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, **config}).encode()
         )
@@ -181,7 +212,8 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
         # The outbox drains automatically once space is available.
         bus.post("j", numbered(2))
         await bus._connection.request(
-            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, "max_bytes": -1}).encode()
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}",
+            json.dumps({**found, "max_bytes": -1}).encode(),
         )
         assert await bus.flush(20.0)
 
@@ -202,7 +234,9 @@ async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoi
 
 
 async def test_replay_of_large_messages_does_not_trigger_slow_consumer(endpoint: Endpoint) -> None:
-    """A full batch of large messages would exceed the broker's per-client buffer and cause a disconnect."""
+    """A full batch of large messages would exceed the broker's per-client buffer and cause a
+    disconnect.
+    """
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         big = b"x" * (3 << 20)
         for n in range(12):
@@ -218,8 +252,9 @@ async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
         await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
         for _ in range(5):
             await read_all(direct, WORLD)
-        # The broker handles API requests concurrently, so this request can overtake the last deletion. The timeout is
-        # far below the 30 seconds after which the broker removes an idle consumer itself.
+        # The broker handles API requests concurrently, so this request can overtake the last
+        # deletion. The timeout is far below the 30 seconds after which the broker removes an idle
+        # consumer itself.
         async with asyncio.timeout(5.0):
             while (await direct._call(f"STREAM.INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

@@ -1,4 +1,6 @@
-"""Tests that a follower receives every event once and in order, despite drops, disconnects and restarts."""
+"""Tests that a follower receives every event once and in order, despite drops, disconnects and
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from support.proxy import Proxy
 
 
 def through(endpoint: Endpoint, proxy: Proxy) -> Endpoint:
-    return Endpoint(url=f"nats://127.0.0.1:{proxy.port}", user=endpoint.user, password=endpoint.password)
+    return Endpoint(
+        url=f"nats://127.0.0.1:{proxy.port}", user=endpoint.user, password=endpoint.password
+    )
 
 
 def port_of(endpoint: Endpoint) -> int:
@@ -79,14 +83,18 @@ async def test_follower_starts_at_given_sequence_or_at_end(endpoint: Endpoint) -
 
 
 async def test_filtered_follower_preserves_log_order(endpoint: Endpoint) -> None:
-    """Each area has its own subscription, but events must be delivered in log order across areas."""
+    """Each area has its own subscription, but events must be delivered in log order across
+    areas.
+    """
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []
         await other.follow(received.append, job="j", areas=["worker", "world", "ring"])
         made: list[Callable[[int], Event]] = [
             lambda n: WorldChanged(generation=n, run="r", status="running"),
             lambda n: WorkerStarted(worker="w", incarnation=n, node="n", pid=1),
-            lambda n: RingBroken(worker="w", incarnation=n, generation=1, step=1, peer="p", side="next"),
+            lambda n: RingBroken(
+                worker="w", incarnation=n, generation=1, step=1, peer="p", side="next"
+            ),
             numbered,
         ]
         wanted = 0
@@ -172,7 +180,10 @@ async def test_events_are_read_from_event_log_after_buffer_overflow(
 
 @pytest.mark.slow
 async def test_follower_catches_up_after_blocked_event_loop(endpoint: Endpoint) -> None:
-    """The event loop blocks past the broker's ping timeout. The client reconnects and misses no events."""
+    """The event loop blocks past the broker's ping timeout.
+
+    The client reconnects and misses no events.
+    """
     async with joined(endpoint, "frozen") as bus, joined(endpoint) as other:
         received: list[Received] = []
         lost: list[int] = []
@@ -226,7 +237,9 @@ async def test_large_backlog_is_read_without_blocking_event_loop(no_fsync_broker
 
 
 async def test_acknowledged_events_survive_broker_kill(broker: Broker) -> None:
-    """After the broker is killed and restarted, each acknowledged event is stored once and delivered in order."""
+    """After the broker is killed and restarted, each acknowledged event is stored once and
+    delivered in order.
+    """
     async with (
         joined(broker.endpoint, "a") as one,
         joined(broker.endpoint, "b") as two,
@@ -276,7 +289,11 @@ async def test_acknowledged_events_survive_broker_kill(broker: Broker) -> None:
 
 
 async def test_no_event_is_lost_across_repeated_disconnects(endpoint: Endpoint) -> None:
-    async with Proxy(port_of(endpoint)) as proxy, joined(endpoint) as bus, joined(through(endpoint, proxy)) as lossy:
+    async with (
+        Proxy(port_of(endpoint)) as proxy,
+        joined(endpoint) as bus,
+        joined(through(endpoint, proxy)) as lossy,
+    ):
         received: list[Received] = []
         await lossy.follow(received.append)
         rng = random.Random(3)
@@ -361,7 +378,8 @@ async def test_follow_waits_for_stopped_broker(broker: Broker) -> None:
         await bus.publish("j", numbered(1))
         os.kill(broker.pid, signal.SIGSTOP)
         try:
-            # Signals are asynchronous, so the broker can still reply until all its threads have stopped.
+            # Signals are asynchronous, so the broker can still reply until all its threads have
+            # stopped.
             await until(lambda: all_stopped(broker.pid), "the broker has stopped")
             received: list[Received] = []
             following = asyncio.create_task(bus.follow(received.append))

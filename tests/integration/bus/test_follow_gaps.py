@@ -1,4 +1,6 @@
-"""Tests for gap detection in `LogSubscription`, using a fake broker that lets the test control each message."""
+"""Tests for gap detection in `LogSubscription`, using a fake broker that lets the test control each
+message.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ class FakeSubscription:
                 "Nats-Sequence": str(stored.seq),
                 "Nats-Last-Sequence": str(stored.previous),
             }
-            self._callback(Msg(_client=cast("Any", None), subject=f"live.{stored.subject}", headers=headers))
+            self._callback(
+                Msg(_client=cast("Any", None), subject=f"live.{stored.subject}", headers=headers)
+            )
 
     async def stop(self) -> None:
         self.queue.clear()
@@ -50,7 +54,9 @@ def matches(filter_: str, subject: str) -> bool:
 
 
 class FakeBroker:
-    """Stands in for a follower's event log and connection, with manual control over storage and delivery."""
+    """Stands in for a follower's event log and connection, with manual control over storage and
+    delivery.
+    """
 
     def __init__(self, clustered: bool = False) -> None:
         self.clustered = clustered
@@ -75,7 +81,10 @@ class FakeBroker:
 
     async def follow(self, *filters: str) -> LogSubscription:
         follow = LogSubscription(
-            cast("Connection", self), cast("EventLog", self), filters or ["reknit.>"], self.received.append
+            cast("Connection", self),
+            cast("EventLog", self),
+            filters or ["reknit.>"],
+            self.received.append,
         )
         await follow.start(1)
         return follow
@@ -83,7 +92,9 @@ class FakeBroker:
     def store(self, subject: str, *, sent: bool = True) -> None:
         """Store an event and, if `sent` is true, queue it for the matching subscriptions."""
         before = [s.seq for s in self.stored if s.subject == subject]
-        stored = StoredMessage(subject, self.first + len(self.stored), {}, b"", previous=before[-1] if before else 0)
+        stored = StoredMessage(
+            subject, self.first + len(self.stored), {}, b"", previous=before[-1] if before else 0
+        )
         self.stored.append(stored)
         if sent:
             for subscription in self.subscriptions:
@@ -123,7 +134,9 @@ class FakeBroker:
         del deadline
         await self.up.wait()
 
-    async def replay(self, filters: Sequence[str], from_seq: int, sink: Callable[[StoredMessage], None]) -> None:
+    async def replay(
+        self, filters: Sequence[str], from_seq: int, sink: Callable[[StoredMessage], None]
+    ) -> None:
         self.replay_starts.append(from_seq)
         for stored in self.stored[: len(self.stored) - self.lag]:
             if stored.seq >= from_seq and any(matches(one, stored.subject) for one in filters):
@@ -139,7 +152,9 @@ async def fake_broker() -> FakeBroker:
 
 
 async def test_first_message_after_reconnect_does_not_hide_gap(fake_broker: FakeBroker) -> None:
-    """An event is missed during an outage, and an event on another subject arrives before the reconnect callback."""
+    """An event is missed during an outage, and an event on another subject arrives before the
+    reconnect callback.
+    """
     await fake_broker.follow()
     fake_broker.store("reknit.j.a")
     fake_broker.store("reknit.k.b")
@@ -191,7 +206,9 @@ async def test_replay_is_retried_while_replica_lags(fake_broker: FakeBroker) -> 
 
 
 async def test_event_queued_on_slow_subscription_is_not_skipped(fake_broker: FakeBroker) -> None:
-    """With several filters, one subscription can be far ahead of another when the connection is lost."""
+    """With several filters, one subscription can be far ahead of another when the connection is
+    lost.
+    """
     await fake_broker.follow("reknit.j.>", "reknit.k.>")
     slow, fast = fake_broker.subscriptions
     fake_broker.store("reknit.j.a")
@@ -209,7 +226,10 @@ async def test_event_queued_on_slow_subscription_is_not_skipped(fake_broker: Fak
 
 
 async def test_replay_starts_after_last_known_complete_sequence(fake_broker: FakeBroker) -> None:
-    """With a single broker, a replay starts after the last live event. In a cluster it starts after the last replay."""
+    """With a single broker, a replay starts after the last live event.
+
+    In a cluster it starts after the last replay.
+    """
     for clustered, expected in ((False, [1, 51, 51]), (True, [1, 1, 51])):
         fake = FakeBroker(clustered)
         follow = await fake.follow()
@@ -220,13 +240,22 @@ async def test_replay_starts_after_last_known_complete_sequence(fake_broker: Fak
             readings = follow.readings
             fake.disconnect()
             fake.connect()
-            await until(lambda readings=readings, follow=follow: follow.readings > readings and not follow._reading)
+            await until(
+                lambda readings=readings, follow=follow: (
+                    follow.readings > readings and not follow._reading
+                )
+            )
         assert fake.replay_starts == expected
         assert fake.seqs == list(range(1, 51))
 
 
-async def test_periodic_replay_finds_missed_last_event_in_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader stores an event and dies before forwarding it. No later event or disconnect reveals the gap."""
+async def test_periodic_replay_finds_missed_last_event_in_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The leader stores an event and dies before forwarding it.
+
+    No later event or disconnect reveals the gap.
+    """
     monkeypatch.setattr(follow_module, "_REPLAY_INTERVAL", 0.01)
     fake_broker = FakeBroker(clustered=True)
     await fake_broker.follow()
@@ -254,7 +283,9 @@ async def test_restart_during_replay_delivers_each_event_once(fake_broker: FakeB
     follow.restart()
     await until(lambda: len(fake_broker.received) >= 30)
     await until(lambda: follow.readings > 1)
-    assert fake_broker.seqs == list(range(1_000_000, 1_000_030)), "each event must be delivered once"
+    assert fake_broker.seqs == list(range(1_000_000, 1_000_030)), (
+        "each event must be delivered once"
+    )
 
 
 SUBJECTS = ["reknit.j.a", "reknit.j.b", "reknit.k.a", "reknit.l.c"]

@@ -57,7 +57,11 @@ async def recording_service(bus: Bus) -> AsyncIterator[Runner[list[ev.Event]]]:
         return Decision([*state, item.event] if isinstance(item.event, ev.Event) else state)
 
     service = Service(
-        name="s", about="", initial=lambda _: [], decide=decide, with_history=lambda now, full: full or now
+        name="s",
+        about="",
+        initial=lambda _: [],
+        decide=decide,
+        with_history=lambda now, full: full or now,
     )
     runner = Runner(service, bus)
     ended = asyncio.Event()
@@ -82,7 +86,9 @@ async def test_records_keep_their_place_among_the_events(broker: Broker) -> None
         assert events_of(received) == events_of(await bus.backlog()) == TRAINING
 
 
-async def test_abridged_read_has_the_recent_events_and_the_latest_of_an_idle_job(broker: Broker) -> None:
+async def test_abridged_read_has_the_recent_events_and_the_latest_of_an_idle_job(
+    broker: Broker,
+) -> None:
     async with joined(broker.endpoint) as bus:
         for job in ("idle", "j"):
             await publish(bus, job, *TRAINING)
@@ -98,7 +104,14 @@ async def test_abridged_read_has_the_announcement_of_an_old_spare(broker: Broker
     submitted = ev.JobSubmitted("r", "train.py", mode="restart")
     spare = ev.NodeReady("spare", "r", ())
     worlds = [
-        ev.WorldChanged(day, "r", "running", mode="restart", worked_seconds=86_400.0 * day, spare_announcements=(3,))
+        ev.WorldChanged(
+            day,
+            "r",
+            "running",
+            mode="restart",
+            worked_seconds=86_400.0 * day,
+            spare_announcements=(3,),
+        )
         for day in range(1, 5)
     ]
     async with joined(broker.endpoint) as bus:
@@ -123,7 +136,11 @@ async def test_full_ledger_discards_only_its_oldest_records(broker: Broker) -> N
         assert config["max_bytes"] > 0
         await bus._ledger._call(f"STREAM.UPDATE.{config['name']}", config | {"max_bytes": 900})
         await publish(bus, "j", *TRAINING)
-        assert events_of(await bus.backlog()) == [SUBMITTED, *map(checkpoint, range(7)), *TRAINING[-2:]]
+        assert events_of(await bus.backlog()) == [
+            SUBMITTED,
+            *map(checkpoint, range(7)),
+            *TRAINING[-2:],
+        ]
 
 
 @pytest.mark.parametrize("lost", ["ledger", "event log"])
@@ -138,13 +155,21 @@ async def test_subscription_continues_when_one_stream_is_lost(broker: Broker, lo
         for event in later:
             bus.post("j", event)
         await until(lambda: events_of(received)[2:] == later)
-        assert events_of(await other.backlog()) == ([numbered(0), *later] if lost == "ledger" else later)
+        assert events_of(await other.backlog()) == (
+            [numbered(0), *later] if lost == "ledger" else later
+        )
 
 
 async def test_only_finished_jobs_expire(broker: Broker) -> None:
     kept = {
         "waiting": [SUBMITTED],
-        "resumed": [SUBMITTED, record(0), FINISHED, ev.JobSubmitted("next", "train.py"), ev.JobExpired("r")],
+        "resumed": [
+            SUBMITTED,
+            record(0),
+            FINISHED,
+            ev.JobSubmitted("next", "train.py"),
+            ev.JobExpired("r"),
+        ],
         "leases": [SUBMITTED, ev.LeaseGranted("r", 1, ()), FINISHED],
     }
     finished = [*TRAINING, FINISHED]
@@ -173,7 +198,8 @@ async def test_interrupted_expiry_is_completed_and_spares_a_new_request(broker: 
 
 
 @pytest.mark.parametrize(
-    ("mode", "events_per_failure"), [("restart", 3), pytest.param("ring", 11, marks=pytest.mark.slow)]
+    ("mode", "events_per_failure"),
+    [("restart", 3), pytest.param("ring", 11, marks=pytest.mark.slow)],
 )
 async def test_abridged_log_grows_only_by_a_few_events_per_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: ev.Mode, events_per_failure: int

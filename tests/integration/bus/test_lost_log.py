@@ -1,4 +1,6 @@
-"""Tests that a lost event log is replaced by a new incarnation, which rejects the decisions of the old one."""
+"""Tests that a lost event log is replaced by a new incarnation, which rejects the decisions of the
+old one.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,19 @@ def broker(tmp_path: Path) -> Broker:
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
-async def test_subscribers_read_a_new_log_from_its_start(broker: Broker, tmp_path: Path, has_backup: bool) -> None:
+async def test_subscribers_read_a_new_log_from_its_start(
+    broker: Broker, tmp_path: Path, has_backup: bool
+) -> None:
     async with joined(broker.endpoint) as one, joined(broker.endpoint) as other:
         received: list[Received] = []
         other.on_new_log.append(received.clear)
         await other.follow(received.append)
         await one.publish("j", numbered(0))
-        shutil.copytree(broker.store / "jetstream", tmp_path / "backup", ignore=shutil.ignore_patterns("obs", "*.tmp"))
+        shutil.copytree(
+            broker.store / "jetstream",
+            tmp_path / "backup",
+            ignore=shutil.ignore_patterns("obs", "*.tmp"),
+        )
         await one.publish("j", numbered(1))
         await until(lambda: len(received) == 2)
         lost = one.event_log_id
@@ -48,7 +56,9 @@ async def test_subscribers_read_a_new_log_from_its_start(broker: Broker, tmp_pat
 
 
 async def test_broker_rejects_a_compare_and_set_that_expects_the_lost_log(broker: Broker) -> None:
-    """The stale client stays connected, and the sequence numbers match, so only the incarnation protects the log."""
+    """The stale client stays connected, and the sequence numbers match, so only the incarnation
+    protects the log.
+    """
     async with joined(broker.endpoint) as stale:
         seq = await stale.publish("j", numbered(0))
         await stale._event_log._call(f"STREAM.DELETE.{stale.event_log_id}")
@@ -68,9 +78,12 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
         outdated = other.event_log_id
         await other.measure()
         assert other.event_log_id == outdated
-        survivor._event_log.note(1, received[0].stored - 1)  # This client has read another event with that number.
+        # This client has read another event with that number.
+        survivor._event_log.note(1, received[0].stored - 1)
         survivor._event_log.mark_for_check()
-        survivor._event_log.note(await other.publish("j", numbered(1)), (await other.backlog())[-1].stored)
+        survivor._event_log.note(
+            await other.publish("j", numbered(1)), (await other.backlog())[-1].stored
+        )
         await survivor.measure()
         assert survivor.event_log_id != outdated
 
@@ -88,7 +101,9 @@ async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         for stream in (bus._event_log, bus._ledger):
             await stream._call(f"STREAM.DELETE.{stream.name}")
-        await bus._event_log._create_stream({"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]})
+        await bus._event_log._create_stream(
+            {"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]}
+        )
     with pytest.raises(UsageError, match="older version"):
         await Bus.connect(broker.endpoint, source="test")
 
@@ -111,9 +126,13 @@ async def test_outdated_log_of_a_cluster_is_rejected_but_not_deleted(tmp_path: P
 
 async def assert_clients_agree(endpoint: Endpoint) -> None:
     for _ in range(5):
-        buses = await asyncio.gather(*(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8)))
+        buses = await asyncio.gather(
+            *(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8))
+        )
         try:
-            (name,) = (await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.*.job.>"}))["streams"]
+            (name,) = (
+                await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.*.job.>"})
+            )["streams"]
             assert {bus.event_log_id for bus in buses} == {name}
             await buses[0]._event_log._call(f"STREAM.DELETE.{name}")
         finally:

@@ -1,4 +1,6 @@
-"""Tests for the NATS services API (`$SRV`), which `reknit status --services` and `nats micro ls` use."""
+"""Tests for the NATS services API (`$SRV`), which `reknit status --services` and `nats micro ls`
+use.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,9 @@ async def test_service_implements_nats_services_api(endpoint: Endpoint) -> None:
         with pytest.raises(Exception, match="no such thing"):
             await other.request("probe", "echo", b"bad")
         connection = other._connection
-        info = ServiceInfo.from_dict(json.loads((await connection.request("$SRV.INFO.reknit-probe")).data))
+        info = ServiceInfo.from_dict(
+            json.loads((await connection.request("$SRV.INFO.reknit-probe")).data)
+        )
         assert info.description == "answers"
         assert [e.subject for e in info.endpoints] == ["reknit-svc.probe.echo"]
         reply = await connection.request(f"$SRV.STATS.reknit-probe.{ping.id}")
@@ -82,7 +86,9 @@ async def test_service_implements_nats_services_api(endpoint: Endpoint) -> None:
         assert echo.processing_time > 0
 
 
-async def test_service_is_discoverable_after_broker_restart(broker: Broker, endpoint: Endpoint) -> None:
+async def test_service_is_discoverable_after_broker_restart(
+    broker: Broker, endpoint: Endpoint
+) -> None:
     async with joined(endpoint) as bus, joined(endpoint) as other:
         bus.micro.announce("probe", "answers", lambda: ("passing", ""), {})
         before = await discover(other)

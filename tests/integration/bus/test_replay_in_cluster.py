@@ -18,20 +18,32 @@ from support.timeouts import TIMEOUT
 
 @pytest.mark.slow
 async def test_former_leader_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A former leader that was restarting reported an empty log, so a joining worker never learned the membership."""
+    """A former leader that was restarting reported an empty log, so a joining worker never learned
+    the membership.
+    """
     with Cluster(tmp_path) as cluster:
         await cluster.formed()
-        async with joined(msgspec.structs.replace(cluster.endpoint, replicas=3), timeout=TIMEOUT) as bus:
+        async with joined(
+            msgspec.structs.replace(cluster.endpoint, replicas=3), timeout=TIMEOUT
+        ) as bus:
             await bus.publish("job", numbered(1), deadline=TIMEOUT)
             await cluster.wait_until_replicated()
             former, lock = await cluster.leader(), asyncio.Lock()
 
-            async def change_leader_then_call(connection: Connection, *args: Any, **options: Any) -> dict[str, Any]:
+            async def change_leader_then_call(
+                connection: Connection, *args: Any, **options: Any
+            ) -> dict[str, Any]:
                 async with lock:
                     while await cluster.leader() == former:
-                        await jetstream.call(connection, f"STREAM.LEADER.STEPDOWN.{bus.event_log_id}", timeout=TIMEOUT)
+                        await jetstream.call(
+                            connection,
+                            f"STREAM.LEADER.STEPDOWN.{bus.event_log_id}",
+                            timeout=TIMEOUT,
+                        )
                 return await jetstream.call(connection, *args, **options)
 
             monkeypatch.setattr(replay, "call", change_leader_then_call)
             with pytest.raises(RequestError):
-                await replay.replay(bus._connection, bus.event_log_id, ["reknit.job.>"], 1, lambda _: None)
+                await replay.replay(
+                    bus._connection, bus.event_log_id, ["reknit.job.>"], 1, lambda _: None
+                )

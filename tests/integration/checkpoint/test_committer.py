@@ -57,7 +57,8 @@ def test_first_writer_commits_once_all_snapshots_are_verified(tmp_path: Path) ->
     assert bytes(read_checkpoint(Path(committed.path)).memory) == bytes(snapshot(5).memory)
 
 
-# https://github.com/intelligent-machine-learning/dlrover/issues/770: each node wrote to its own local directory.
+# https://github.com/intelligent-machine-learning/dlrover/issues/770: each node wrote to its own
+# local directory.
 def test_missing_report_fails_the_checkpoint_and_frees_its_space(tmp_path: Path) -> None:
     a, b = Saver("a", tmp_path / "a"), Saver("b", tmp_path / "b")
     first = a.save(5, "ab")
@@ -68,7 +69,9 @@ def test_missing_report_fails_the_checkpoint_and_frees_its_space(tmp_path: Path)
     wait_until(lambda: not list(tmp_path.glob("*/*/step-*")), what="the files are removed")
 
 
-def test_stale_listing_only_delays_the_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_listing_only_delays_the_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "list_reports", lambda _path: set())
     a, b = Saver("a", tmp_path), Saver("b", tmp_path)
     pending = a.save(5, "ab")
@@ -81,7 +84,10 @@ def test_checkpoint_that_lost_a_writer_does_not_block_the_next(tmp_path: Path) -
     a = Saver("a", tmp_path)
     a.save(5, "ab")
     a.reach(a.save(6))
-    assert [(type(event), event.step) for event in a.events] == [(CheckpointFailed, 5), (CheckpointCommitted, 6)]
+    assert [(type(event), event.step) for event in a.events] == [
+        (CheckpointFailed, 5),
+        (CheckpointCommitted, 6),
+    ]
 
 
 def test_writers_with_different_states_cannot_commit(tmp_path: Path) -> None:
@@ -97,10 +103,16 @@ def test_error_affects_only_one_checkpoint(tmp_path: Path) -> None:
     (tmp_path / JOB).unlink()
     assert "ZeroDivisionError" in a.reach(a.save(6, verified_steps=lambda _parent: 1 / 0)).error
     a.reach(a.save(7))
-    assert [type(event) for event in a.events] == [CheckpointFailed, CheckpointFailed, CheckpointCommitted]
+    assert [type(event) for event in a.events] == [
+        CheckpointFailed,
+        CheckpointFailed,
+        CheckpointCommitted,
+    ]
 
 
-def test_final_checkpoint_is_written_again_if_its_files_vanish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_final_checkpoint_is_written_again_if_its_files_vanish(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "RETRY_PAUSE", 0.01)
     a = Saver("a", tmp_path)
     pending = a.reach(a.save(5, is_final=True, is_verified=False), Stage.STORED)
@@ -110,17 +122,24 @@ def test_final_checkpoint_is_written_again_if_its_files_vanish(tmp_path: Path, m
     assert [type(event) for event in a.events] == [CheckpointFailed, CheckpointCommitted]
 
 
-def test_cancelled_write_blocks_nothing_and_leaves_no_file(tmp_path: Path, unblock: threading.Event) -> None:
+def test_cancelled_write_blocks_nothing_and_leaves_no_file(
+    tmp_path: Path, unblock: threading.Event
+) -> None:
     a = Saver("a", tmp_path)
     blocked = a.save(1)
     wait_until(lambda: list(tmp_path.rglob("*.tmp")), what="the write has started")
     a.cancel(blocked)
     assert a.reach(a.save(2)).is_committed
     unblock.set()
-    wait_until(lambda: not list((tmp_path / JOB / blocked.directory).iterdir()), what="the files are removed")
+    wait_until(
+        lambda: not list((tmp_path / JOB / blocked.directory).iterdir()),
+        what="the files are removed",
+    )
 
 
-def test_outage_keeps_only_the_oldest_and_the_best_state(tmp_path: Path, unblock: threading.Event) -> None:
+def test_outage_keeps_only_the_oldest_and_the_best_state(
+    tmp_path: Path, unblock: threading.Event
+) -> None:
     a = Saver("a", tmp_path, keep_best="min:loss")
     for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
         a.cancel_superseded(a.unfinished)
@@ -139,14 +158,20 @@ def test_delayed_checkpoint_does_not_become_the_latest(tmp_path: Path) -> None:
     assert len(a.events) == 2
 
 
-def test_retention_covers_the_resumed_run_even_if_the_state_came_from_memory(tmp_path: Path) -> None:
+def test_retention_covers_the_resumed_run_even_if_the_state_came_from_memory(
+    tmp_path: Path,
+) -> None:
     earlier = save(tmp_path, 10, run="old")
     a = Saver("a", tmp_path, resume=True, resume_run="old")
     a.reach(a.save(20))
-    assert [path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run=RUN, keep=1)] == [earlier]
+    assert [
+        path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run=RUN, keep=1)
+    ] == [earlier]
 
 
-def test_commit_while_a_writer_removes_its_files_is_withdrawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_while_a_writer_removes_its_files_is_withdrawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a, b = Saver("a", tmp_path), Saver("b", tmp_path)
     is_removed = threading.Event()
     monkeypatch.setattr(module, "remove_reports", lambda *_: a.reach(a.save(5, "ab")))
@@ -157,7 +182,9 @@ def test_commit_while_a_writer_removes_its_files_is_withdrawn(tmp_path: Path, mo
     assert not saved_steps(tmp_path)
 
 
-def test_final_wait_counts_progress_on_the_previous_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_final_wait_counts_progress_on_the_previous_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "_PROGRESS_INTERVAL", 0.0)
     fast = Saver("b", tmp_path)
     previous = fast.reach(fast.save(5, "ab"))
@@ -169,13 +196,17 @@ def test_final_wait_counts_progress_on_the_previous_checkpoint(tmp_path: Path, m
     try:
         wait_until(lambda: observations() == 1, what="the previous checkpoint is listed")
         Saver("a", tmp_path).save(5, "ab")
-        wait_until(lambda: observations() > 1, what="the files of the slow writer count as progress")
+        wait_until(
+            lambda: observations() > 1, what="the files of the slow writer count as progress"
+        )
     finally:
         fast.cancel(final)
 
 
 @pytest.mark.usefixtures("unblock")
-def test_blocked_write_fails_only_while_the_storage_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_write_fails_only_while_the_storage_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "_BLOCKED_TIMEOUT", 0.01)
     a = Saver("a", tmp_path)
     probes = []
@@ -189,7 +220,9 @@ def test_blocked_write_fails_only_while_the_storage_works(tmp_path: Path, monkey
     assert "unresponsive" in blocked.error
 
 
-def test_blocked_commit_does_not_delay_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_commit_does_not_delay_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "_BLOCKED_TIMEOUT", 0.01)
     a = Saver("a", tmp_path)
     is_blocked = threading.Event()

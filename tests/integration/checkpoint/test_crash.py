@@ -1,4 +1,6 @@
-"""Tests that a complete checkpoint is always found after a writer process is killed at a random time."""
+"""Tests that a complete checkpoint is always found after a writer process is killed at a random
+time.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from support import checkpoints
 PROGRAM = Path(checkpoints.__file__).with_name("crash_writer.py")
 
 
-# https://github.com/Lightning-AI/pytorch-lightning/issues/688: a partial file was left under the final name.
+# https://github.com/Lightning-AI/pytorch-lightning/issues/688: a partial file was left under the
+# final name.
 @pytest.mark.parametrize("kills", [100])
 @pytest.mark.slow
 def test_latest_complete_checkpoint_is_found_after_each_kill(tmp_path: Path, kills: int) -> None:

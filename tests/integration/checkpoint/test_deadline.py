@@ -27,8 +27,13 @@ def test_listing_that_hangs_does_not_keep_the_process_from_exiting(tmp_path: Pat
     manifest = save(tmp_path, 10) / MANIFEST
     manifest.unlink()
     os.mkfifo(manifest)
-    code = f"from reknit.checkpoint.deadline import list_within; list_within({str(tmp_path)!r}, {JOB!r}, 0.01)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    code = (
+        f"from reknit.checkpoint.deadline import list_within; list_within({str(tmp_path)!r}, "
+        f"{JOB!r}, 0.01)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
     assert "StoreUnreachable" in done.stderr
 
 

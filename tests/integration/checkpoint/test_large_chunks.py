@@ -15,7 +15,14 @@ from safetensors.numpy import load_file
 
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.chunks import BLOCK_BYTES, HEADER_BYTES, SYNC_BYTES, data_size, file_size, verify
+from reknit.checkpoint.chunks import (
+    BLOCK_BYTES,
+    HEADER_BYTES,
+    SYNC_BYTES,
+    data_size,
+    file_size,
+    verify,
+)
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile
 from reknit.checkpoint.stored_data import StoredData
 from reknit.checkpoint.tensor_layout import chunk_count
@@ -33,7 +40,9 @@ def data() -> bytes:
 
 def save(saver: Saver, data: bytes, *, is_final: bool = False) -> Path:
     share = Share({INDEX_NUMBER: memoryview(b""), 0: memoryview(data)}, lambda: True)
-    pending = PendingCheckpoint(checkpoint="c", step=1, generation=1, writers=["a"], shares=[share], is_final=is_final)
+    pending = PendingCheckpoint(
+        checkpoint="c", step=1, generation=1, writers=["a"], shares=[share], is_final=is_final
+    )
     saver.start(pending)
     return saver.writer.root / saver.reach(pending).directory
 
@@ -54,7 +63,9 @@ def test_each_writer_has_at_most_two_chunks(total: int, owners: int) -> None:
     assert writer.chunk_bytes(total, writers) == size, "a ring omits the owners that have no chunk"
 
 
-def test_small_range_is_verified_without_reading_the_whole_file(tmp_path: Path, data: bytes) -> None:
+def test_small_range_is_verified_without_reading_the_whole_file(
+    tmp_path: Path, data: bytes
+) -> None:
     path = save(Saver("a", tmp_path), data)
     with next(path.glob("chunk-*")).open("r+b") as file:
         file.seek(HEADER_BYTES + 3 * BLOCK_BYTES)
@@ -83,7 +94,8 @@ def test_retry_continues_after_the_last_sync(
     def fail_once(file: DurableFile, piece: bytes) -> None:
         positions.append(file.written)
         if file.written == HEADER_BYTES + len(data) and positions.count(file.written) == 1:
-            os.truncate(file.temp, HEADER_BYTES + SYNC_BYTES + 1)  # The storage loses what was not synced.
+            # The storage loses what was not synced.
+            os.truncate(file.temp, HEADER_BYTES + SYNC_BYTES + 1)
             if loses_file:
                 file.temp.unlink()
             raise OSError(errno.EIO, "Input/output error")
@@ -119,7 +131,9 @@ def test_growing_file_of_another_writer_counts_as_progress(tmp_path: Path) -> No
     pending = saver.reach(saver.save(5, "ab"))
     counts = []
     for size in (1, 3, 2):
-        (saver.writer.root / pending.directory / ".chunk-00000-a.safetensors.1.tmp").write_bytes(bytes(size))
+        (saver.writer.root / pending.directory / ".chunk-00000-a.safetensors.1.tmp").write_bytes(
+            bytes(size)
+        )
         saver._observe_other_writers(pending)
         counts.append(len(pending.operations))
     assert counts[0] < counts[1] == counts[2]

@@ -1,4 +1,6 @@
-"""Tests for checkpoints on a real S3 server, including errors, outages, denied requests and stale listings."""
+"""Tests for checkpoints on a real S3 server, including errors, outages, denied requests and stale
+listings.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +48,20 @@ def shared_server() -> Iterator[ObjectServer]:
 
 
 @pytest.fixture
-def server(shared_server: ObjectServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectServer]:
+def server(
+    shared_server: ObjectServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[ObjectServer]:
     for name, value in shared_server.env.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
     files = ObjectPath.at(f"s3://{BUCKET}")._filesystem
     files.mkdir(BUCKET)
     yield shared_server
-    shared_server.fail_every, shared_server.unavailable, shared_server.refused = 0, False, frozenset()
+    shared_server.fail_every, shared_server.unavailable, shared_server.refused = (
+        0,
+        False,
+        frozenset(),
+    )
     shared_server.list_late(False)
     files.rm(BUCKET, recursive=True)
 
@@ -94,7 +102,10 @@ def test_exclusive_create_has_one_winner(server: ObjectServer) -> None:
     assert file.read_bytes() == b"mine"
     found: list[int] = []
     job = ObjectPath.at(ADDRESS) / JOB
-    threads = [threading.Thread(target=lambda i=i: found.append(claim(job, f"step-{i}", 1))) for i in range(4)]
+    threads = [
+        threading.Thread(target=lambda i=i: found.append(claim(job, f"step-{i}", 1)))
+        for i in range(4)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -110,7 +121,9 @@ def test_old_number_claims_are_deleted(server: ObjectServer) -> None:
 
 
 @pytest.mark.slow
-def test_latest_checkpoint_is_cached_and_refetched_when_corrupt(server: ObjectServer, tmp_path: Path) -> None:
+def test_latest_checkpoint_is_cached_and_refetched_when_corrupt(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     for number, step in enumerate((10, 20), 1):
         upload(save(tmp_path / "elsewhere", step), number)
     found, skipped = read_latest(ADDRESS, JOB, verify)
@@ -127,7 +140,9 @@ def test_latest_checkpoint_is_cached_and_refetched_when_corrupt(server: ObjectSe
         assert find(location, verify, lambda: ("", ""))[0].step == 20
 
 
-def test_byte_range_is_read_without_downloading_its_chunks(server: ObjectServer, tmp_path: Path) -> None:
+def test_byte_range_is_read_without_downloading_its_chunks(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     path = upload(save(tmp_path, 10), 1)
     stored = StoredData(path)
     target = memoryview(bytearray(200))
@@ -139,7 +154,9 @@ def test_byte_range_is_read_without_downloading_its_chunks(server: ObjectServer,
         stored.read_unverified(4000, target, download=False)
 
 
-def test_corrupt_remote_checkpoint_is_skipped_and_reported(server: ObjectServer, tmp_path: Path) -> None:
+def test_corrupt_remote_checkpoint_is_skipped_and_reported(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     upload(save(tmp_path, 10), 1)
     bad = upload(save(tmp_path, 20), 2)
     chunk = next(path for path in bad.iterdir() if path.name.startswith("chunk-00001"))
@@ -178,7 +195,9 @@ def test_temporary_outage_is_retried(server: ObjectServer, tmp_path: Path) -> No
     assert found[0].step == 10
 
 
-def test_persistent_outage_raises_instead_of_falling_back(server: ObjectServer, tmp_path: Path) -> None:
+def test_persistent_outage_raises_instead_of_falling_back(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     for number, step in enumerate((10, 20), 1):
         upload(save(tmp_path, step), number)
     directory = storage_path(ADDRESS, timeout=0.01)
@@ -192,18 +211,24 @@ def test_persistent_outage_raises_instead_of_falling_back(server: ObjectServer, 
         read_manifest(listed[0].path)
 
 
-def test_latest_checkpoint_is_found_despite_stale_listing(server: ObjectServer, tmp_path: Path) -> None:
+def test_latest_checkpoint_is_found_despite_stale_listing(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     upload(save(tmp_path, 10), 1)
     server.list_late()
     assert read_latest(ADDRESS, JOB, verify)[0].step == 10  # type: ignore[union-attr]
     for number, step in ((2, 20), (3, 30)):
         upload(save(tmp_path, step), number)
-    shown = [path.name for path in (ObjectPath.at(ADDRESS) / JOB).iterdir() if path.name != "numbers"]
+    shown = [
+        path.name for path in (ObjectPath.at(ADDRESS) / JOB).iterdir() if path.name != "numbers"
+    ]
     assert len(shown) == 1
     assert read_latest(ADDRESS, JOB, verify)[0].step == 30  # type: ignore[union-attr]
 
 
-def test_store_errors_include_hint(server: ObjectServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_errors_include_hint(
+    server: ObjectServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(StoreUnreachable, match="bucket") as missing:
         (ObjectPath.at("s3://nowhere/x", 0.01) / "a").write_bytes(b"")
     assert "create the bucket" in missing.value.hint
@@ -218,7 +243,9 @@ def test_store_errors_include_hint(server: ObjectServer, tmp_path: Path, monkeyp
         ObjectPath.at("foo://x")
 
 
-def test_directory_copied_from_store_is_valid_checkpoint_directory(server: ObjectServer, tmp_path: Path) -> None:
+def test_directory_copied_from_store_is_valid_checkpoint_directory(
+    server: ObjectServer, tmp_path: Path
+) -> None:
     upload(save(tmp_path / "one", 10), 1)
     here = fetch(list_checkpoints(ADDRESS, JOB)[0].path)
     shutil.copytree(here.parent, tmp_path / "copy" / JOB)
@@ -248,17 +275,23 @@ def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectS
     assert commit(root, draft(40)).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
     swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog(tuple(ids)))
-    assert list(swept) == ids[:2], "retention must count the latest checkpoint even if it is not listed yet"
+    assert list(swept) == ids[:2], (
+        "retention must count the latest checkpoint even if it is not listed yet"
+    )
     server.list_late(False)
     assert [item.manifest and item.manifest.step for item in list_manifests(root, JOB)] == [40, 30]
     draft(50)
-    assert not list(local_directory(ADDRESS).glob("*/step-00000010*")), "cached copies must be deleted too"
+    assert not list(local_directory(ADDRESS).glob("*/step-00000010*")), (
+        "cached copies must be deleted too"
+    )
 
 
 def test_commit_fails_when_chunk_is_missing_from_store(server: ObjectServer) -> None:
     one = draft(10)
     (ObjectPath.at(ADDRESS) / JOB / one.directory / one.chunks[1].file).unlink()
-    with pytest.raises(CheckpointError, match=r"chunk-00001.*, written by w0, is not visible in s3://my-bucket"):
+    with pytest.raises(
+        CheckpointError, match=r"chunk-00001.*, written by w0, is not visible in s3://my-bucket"
+    ):
         commit(storage_path(ADDRESS), one)
 
 
@@ -271,7 +304,8 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     only = draft(20)
     commit_locally(ADDRESS, only)
     assert [
-        (item.manifest and item.manifest.step, describe_location(item)) for item in list_checkpoints(ADDRESS, JOB)
+        (item.manifest and item.manifest.step, describe_location(item))
+        for item in list_checkpoints(ADDRESS, JOB)
     ] == [
         (20, "local only"),
         (10, "uploaded"),
@@ -297,7 +331,9 @@ def test_cache_pruning_keeps_checkpoints_that_were_never_uploaded(server: Object
 
 
 @pytest.mark.parametrize("location", ["uploaded and cached", "local only"])
-def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(server: ObjectServer, location: str) -> None:
+def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(
+    server: ObjectServer, location: str
+) -> None:
     if location == "local only":
         server.refused = frozenset({"PUT"})
     for name in "ba":
@@ -315,7 +351,10 @@ def test_uploads_respect_rate_limit(server: ObjectServer) -> None:
     names = sorted(path.name for path in directory.glob("chunk-*"))[:4]
     sizes = [(directory / name).stat().st_size for name in names]
     uploads = Uploads(ADDRESS, JOB, limit=100.0)
-    assert sorted(uploads.send(directory, names, lambda seconds: bool(waited.append(seconds)))) == names
+    assert (
+        sorted(uploads.send(directory, names, lambda seconds: bool(waited.append(seconds))))
+        == names
+    )
     assert max(waited) == pytest.approx(sum(sizes[:3]) / 100.0, rel=0.1), (
         "the last upload must wait for the earlier uploads"
     )

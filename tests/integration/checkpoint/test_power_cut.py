@@ -1,4 +1,6 @@
-"""Tests that the latest announced checkpoint survives a power failure at any point, even after a process crash."""
+"""Tests that the latest announced checkpoint survives a power failure at any point, even after a
+process crash.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +24,21 @@ CHUNK = 16384
 
 
 def clean_up(root: Path, step: int) -> None:
-    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-{step}", step))
+    cleanup.clean_up_checkpoints(
+        root, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-{step}", step)
+    )
 
 
 def save(root: Path, recorder: Recorder, step: int) -> None:
-    """Simulate two workers that write a checkpoint and the service that deletes the previous one, despite crashes."""
+    """Simulate two workers that write a checkpoint and the service that deletes the previous one,
+    despite crashes.
+    """
     draft = None
     while True:
         with contextlib.suppress(Killed):
-            draft = draft or write_files(root, step, f"{RUN}-{step}", ["w0", "w1"], chunk_bytes=CHUNK)
+            draft = draft or write_files(
+                root, step, f"{RUN}-{step}", ["w0", "w1"], chunk_bytes=CHUNK
+            )
             commit(root, draft)
             recorder.promise(step)
             clean_up(root, step)
@@ -40,7 +48,9 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
 
 
 def resumable_step(directory: Path) -> int:
-    """Load and validate the checkpoint that a run would resume from, and return its step, or 0 if there is none."""
+    """Load and validate the checkpoint that a run would resume from, and return its step, or 0 if
+    there is none.
+    """
     restored, skipped = latest_state(directory, JOB, run=RUN)
     assert not skipped
     if restored is None:
@@ -52,18 +62,23 @@ def resumable_step(directory: Path) -> int:
 
 
 def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Path) -> None:
-    """Assert that the announced step or a later one can be resumed, both before and after cleanup."""
+    """Assert that the announced step or a later one can be resumed, both before and after
+    cleanup.
+    """
     if (key := (promised, frozenset(tree.items()))) in seen:
         return
     seen.add(key)
     lay(tree, directory)
     step_found = resumable_step(directory)
-    assert step_found >= promised, f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
+    assert step_found >= promised, (
+        f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
+    )
     clean_up(directory, step_found)
     assert resumable_step(directory) == step_found
 
 
-# https://github.com/KempnerInstitute/KempnerForge/issues/102: the previous checkpoint was deleted too early.
+# https://github.com/KempnerInstitute/KempnerForge/issues/102: the previous checkpoint was deleted
+# too early.
 @pytest.mark.parametrize("every", [1])
 @pytest.mark.slow
 def test_announced_checkpoint_survives_power_failure(

@@ -41,12 +41,22 @@ class Job:
     def claim(self, term: int, event_log: str, run: str = "run") -> bool:
         continuation = Continuation(generation_base=1) if self.records.is_marked(run) else None
         self.records.mark(run)
-        return self.records.claim(JobSubmitted(run=run, script="t.py", term=term, continuation=continuation), event_log)
+        return self.records.claim(
+            JobSubmitted(run=run, script="t.py", term=term, continuation=continuation), event_log
+        )
 
     def commit(self, step: int, event_log: str, meanwhile: Callable[[], object] = bool) -> None:
-        index, chunk = (StoredFile(number=n, bytes=0, hash="", worker="w") for n in (INDEX_NUMBER, 0))
+        index, chunk = (
+            StoredFile(number=n, bytes=0, hash="", worker="w") for n in (INDEX_NUMBER, 0)
+        )
         draft = Manifest(
-            checkpoint=f"run-{step}", number=0, job="job", run="run", step=step, index=index, chunks=(chunk,)
+            checkpoint=f"run-{step}",
+            number=0,
+            job="job",
+            run="run",
+            step=step,
+            index=index,
+            chunks=(chunk,),
         )
         if isinstance(directory := self.root / "job" / draft.directory, Path):
             directory.mkdir(parents=True, exist_ok=True)
@@ -55,11 +65,15 @@ class Job:
         commit(self.root, draft, event_log, lambda _file: meanwhile())
 
     def steps(self) -> list[int]:
-        return [one.manifest.step for one in candidates(list_manifests(self.root, "job"), run="run")]
+        return [
+            one.manifest.step for one in candidates(list_manifests(self.root, "job"), run="run")
+        ]
 
 
 @pytest.fixture(params=["disk", "object store"])
-def job(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+def job(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Job]:
     monkeypatch.setattr(run_record, "_CLAIM_PAUSES", ())
     if request.param == "disk":
         yield Job(str(tmp_path))
@@ -69,7 +83,11 @@ def job(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_only_one_of_two_submissions_gets_a_term(job: Job) -> None:
-    assert [job.claim(1, "a", "first"), job.claim(1, "b", "second"), job.claim(1, "a", "first")] == [True, False, True]
+    assert [
+        job.claim(1, "a", "first"),
+        job.claim(1, "b", "second"),
+        job.claim(1, "a", "first"),
+    ] == [True, False, True]
 
 
 def test_commit_that_is_overtaken_by_a_claim_fails_and_is_ignored(job: Job) -> None:
@@ -100,7 +118,9 @@ def test_checkpoint_that_is_unreadable_during_a_claim_counts_after_its_repair(jo
 def test_run_whose_first_claim_never_succeeded_can_continue(job: Job) -> None:
     job.claim(1, "first", "predecessor")
     continuation = Continuation(generation_base=1, first_term=2)
-    assert job.records.claim(JobSubmitted(run="run", script="t.py", term=3, continuation=continuation), "third")
+    assert job.records.claim(
+        JobSubmitted(run="run", script="t.py", term=3, continuation=continuation), "third"
+    )
 
 
 def test_old_term_neither_commits_nor_completes_nor_returns(job: Job) -> None:
@@ -203,7 +223,9 @@ def test_read_error_does_not_lift_the_fence(tmp_path: Path) -> None:
 
 
 def test_record_hides_the_arguments_but_recognizes_them(job: Job) -> None:
-    spec = JobSubmitted(run="run", script="train.py", term=1, args=("--password", "hunter2", "\udcff"))
+    spec = JobSubmitted(
+        run="run", script="train.py", term=1, args=("--password", "hunter2", "\udcff")
+    )
     job.records.claim(spec, "log")
     assert b"hunter2" not in (job.root / "job" / "run-records" / "00000001.json").read_bytes()
     record = job.records.latest()
@@ -229,5 +251,8 @@ def test_checkpoint_of_another_format_blocks_only_a_resume_of_its_run(tmp_path: 
     assert job.steps() == []
     job.commit(10, "log")
     clean_up_checkpoints(job.root, "job", "run", keep=1, catalog=Catalog(), event_log="log")
-    assert choose_starting_point(spec, "job", RunRecord.of(spec), automatic=True)[0].resume_run == "run"
+    assert (
+        choose_starting_point(spec, "job", RunRecord.of(spec), automatic=True)[0].resume_run
+        == "run"
+    )
     assert path.exists()

@@ -48,7 +48,12 @@ def test_file_is_fsynced_before_rename(tmp_path: Path, monkeypatch: pytest.Monke
 
     def fsync(fd: int) -> None:
         path = Path(f"/proc/self/fd/{fd}").readlink()
-        seen.append(("directory" if path.is_dir() else path.name, path.stat().st_size if path.is_file() else -1))
+        seen.append(
+            (
+                "directory" if path.is_dir() else path.name,
+                path.stat().st_size if path.is_file() else -1,
+            )
+        )
         assert path.is_dir() or not (tmp_path / "x").exists()
         real(fd)
 

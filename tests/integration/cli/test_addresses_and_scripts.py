@@ -36,7 +36,8 @@ def test_broker_address_is_parsed(text: str, url: str, user: str, password: str)
 
 
 @pytest.mark.parametrize(
-    "text", ["", "http://x", "nats://", "host:port", "nats://h/path", "a b", "a,", ",a", "a,http://x"]
+    "text",
+    ["", "http://x", "nats://", "host:port", "nats://h/path", "a b", "a,", ",a", "a,http://x"],
 )
 def test_invalid_broker_address_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
@@ -53,13 +54,19 @@ def test_cluster_addresses_must_have_same_credentials() -> None:
 def test_endpoint_is_read_from_file(tmp_path: Path) -> None:
     file = tmp_path / "endpoint.json"
     file.write_text(json.dumps({"url": "nats://h:1", "user": "u", "system_user": "s"}))
-    assert given(str(file)) == given(f"@{file}") == Endpoint(url="nats://h:1", user="u", system_user="s")
+    assert (
+        given(str(file))
+        == given(f"@{file}")
+        == Endpoint(url="nats://h:1", user="u", system_user="s")
+    )
 
 
 def test_route_falls_back_to_loopback_for_local_or_unknown_broker() -> None:
     assert local_addresses.route_to("nats://127.0.0.1:4222") == "127.0.0.1"
     assert local_addresses.route_to("nats://no.such.host.invalid:1") == "127.0.0.1"
-    assert local_addresses.route_to("nats://no.such.host.invalid:1,nats://127.0.0.1:2") == "127.0.0.1"
+    assert (
+        local_addresses.route_to("nats://no.such.host.invalid:1,nats://127.0.0.1:2") == "127.0.0.1"
+    )
     assert local_addresses.is_loopback("127.0.1.1")
     assert not local_addresses.is_loopback("10.0.0.1")
 
@@ -75,7 +82,9 @@ def test_route_falls_back_to_loopback_for_local_or_unknown_broker() -> None:
         ("", "node"),
     ],
 )
-def test_node_name_is_derived_from_hostname(monkeypatch: pytest.MonkeyPatch, host: str, name: str) -> None:
+def test_node_name_is_derived_from_hostname(
+    monkeypatch: pytest.MonkeyPatch, host: str, name: str
+) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: host)
     assert local_addresses.node_name() == name
 
@@ -94,7 +103,10 @@ def test_job_name_is_script_name_with_random_suffix(tmp_path: Path) -> None:
         ({}, "1 worker"),
         ({"min_nodes": 1, "max_nodes": 4, "nproc_per_node": 2}, "2 to 8 workers"),
         ({"nproc_per_node": 5, "slots": 2}, "2 workers and 3 spares (limited by 2 slots per step)"),
-        ({"nproc_per_node": 3, "spares": 1, "slots": 1}, "1 worker and 3 spares (limited by 1 slot per step)"),
+        (
+            {"nproc_per_node": 3, "spares": 1, "slots": 1},
+            "1 worker and 3 spares (limited by 1 slot per step)",
+        ),
         (
             {"nproc_per_node": 2, "max_nodes": 4, "slots": 4},
             "2 to 4 workers and 4 spares (limited by 4 slots per step)",
@@ -107,7 +119,9 @@ def test_job_size_description(spec: dict[str, int], expected: str) -> None:
     assert size(JobSubmitted(run="r", script="s", **spec)) == expected  # type: ignore[arg-type]
 
 
-def test_module_is_found_in_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_is_found_in_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack/__init__.py").write_text("raise SystemExit('it ran')")
     (tmp_path / "pack/train.py").write_text("")
@@ -124,6 +138,9 @@ def test_module_is_found_in_working_directory(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.parametrize(("nodes", "spares", "starts"), [(1, 0, 2), (1, 1, 3), (3, 1, 2)])
 def test_single_node_job_starts_spares_locally(nodes: int, spares: int, starts: int) -> None:
     assert (
-        count_node_workers(JobSubmitted(run="r", script="t.py", max_nodes=nodes, spares=spares, nproc_per_node=2), 2)
+        count_node_workers(
+            JobSubmitted(run="r", script="t.py", max_nodes=nodes, spares=spares, nproc_per_node=2),
+            2,
+        )
         == starts
     )

@@ -1,4 +1,6 @@
-"""Tests for command-line validation: invalid input exits with code 2 and prints the cause and a hint."""
+"""Tests for command-line validation: invalid input exits with code 2 and prints the cause and a
+hint.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,10 @@ def rejected(*args: str, code: int = 2) -> str:
             "MIN:MAX[:STEP] with 1 <= MIN <= MAX and STEP >= 1, not '3:2' (from flag --nnodes)",
         ),
         (["--nnodes", "2:8:0", "fine.py"], "nnodes must be a number of nodes"),
-        (["--ring", "--nnodes", "1,2,4", "fine.py"], "--nnodes 1,2,4 cannot be combined with --ring"),
+        (
+            ["--ring", "--nnodes", "1,2,4", "fine.py"],
+            "--nnodes 1,2,4 cannot be combined with --ring",
+        ),
         (["--nnodes", "0", "fine.py"], "nnodes must be a number of nodes"),
         (["--nproc_per_node", "0", "fine.py"], "nproc_per_node must be a positive integer"),
         (["--nproc-per-node", "many", "fine.py"], "Unsupported nproc_per_node value: many"),
@@ -61,13 +66,22 @@ def rejected(*args: str, code: int = 2) -> str:
         (["--resume", "latest", "fine.py"], "--resume needs a job name"),
         (["--resume", "20260101-120000-0a1b2c", "fine.py"], "--resume needs a job name"),
         (["--resume", "train.py", "fine.py"], "resume must be auto, latest, never or a run ID"),
-        (["--job", "j", "--resume", "latest", "--init-from", "w.pt", "fine.py"], "cannot be combined with --resume"),
+        (
+            ["--job", "j", "--resume", "latest", "--init-from", "w.pt", "fine.py"],
+            "cannot be combined with --resume",
+        ),
         (
             ["--label", "x", "fine.py"],
             "labels cannot be used: invalid label 'x': expected KEY=VALUE (from flag --label)",
         ),
-        (["--discover", "foo", "fine.py"], "invalid host discovery source 'foo' (from flag --discover)"),
-        (["--slots", "x", "fine.py"], "slots must be an integer from 0 to 2147483647, not 'x' (from flag --slots)"),
+        (
+            ["--discover", "foo", "fine.py"],
+            "invalid host discovery source 'foo' (from flag --discover)",
+        ),
+        (
+            ["--slots", "x", "fine.py"],
+            "slots must be an integer from 0 to 2147483647, not 'x' (from flag --slots)",
+        ),
         (["--slots", "99999999999", "fine.py"], "slots must be an integer from 0 to 2147483647"),
         (["--grace", "soon", "fine.py"], "grace must be a number of at least 0, not 'soon'"),
         (["--slots", "-1", "fine.py"], "slots must be an integer from 0 to 2147483647"),
@@ -90,9 +104,15 @@ def rejected(*args: str, code: int = 2) -> str:
         (["--no-python", "fine.py"], "the program 'fine.py' does not exist or is not executable"),
         (["--rdzv-endpoint", "nats://u:p@h:4222", "fine.py"], "pass its address to --nats"),
         (["--rdzv-conf", "timeout", "fine.py"], "rdzv_conf must be a list of KEY=VALUE"),
-        (["--rdzv-conf", "timeout=soon", "fine.py"], "timeout must be a number above 0, not 'soon'"),
+        (
+            ["--rdzv-conf", "timeout=soon", "fine.py"],
+            "timeout must be a number above 0, not 'soon'",
+        ),
         (["--tee", "4", "fine.py"], "tee must be 0, 1, 2 or 3"),
-        (["--signals-to-handle", "SIGKILL", "fine.py"], "signals_to_handle must be a list of signals"),
+        (
+            ["--signals-to-handle", "SIGKILL", "fine.py"],
+            "signals_to_handle must be a list of signals",
+        ),
         (["--nnodes=2", "--master-addr=203.0.113.1", "fine.py"], "export REKNIT_SECRET="),
         (["--no-such-flag", "fine.py"], "No such option"),
         ([], "Missing argument"),
@@ -148,7 +168,9 @@ def test_unknown_job_error_lists_known_jobs(tmp_path: Path, subcommand: list[str
 @pytest.mark.parametrize("number", ["x", "0", "1.5", ""])
 def test_scale_rejects_invalid_worker_count(number: str) -> None:
     message = rejected("scale", number, "--job", "j")
-    assert f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in message
+    assert (
+        f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in message
+    )
     assert "reknit scale 4" in message
     assert ("reknit stop" in message) == (number == "0")
 
@@ -159,8 +181,14 @@ def test_scale_rejects_invalid_worker_count(number: str) -> None:
         (["scale", "3", "--jbo", "j"], "No such option: --jbo"),
         (["stop", "--wait", "x"], "'x' must be a number of at least 0"),
         (["down", "--within", "-1"], "'-1' must be a number of at least 0"),
-        (["debug", "chaos", "flip-bit", "-w", "a-0", "--bit", "y"], "'y' must be an integer from -1 to"),
-        (["up", "--port", "x"], "port must be an integer from 0 to 65535, not 'x' (from flag --port)"),
+        (
+            ["debug", "chaos", "flip-bit", "-w", "a-0", "--bit", "y"],
+            "'y' must be an integer from -1 to",
+        ),
+        (
+            ["up", "--port", "x"],
+            "port must be an integer from 0 to 65535, not 'x' (from flag --port)",
+        ),
     ],
 )
 def test_invalid_numbers_do_not_show_validator_messages(args: list[str], message: str) -> None:
@@ -169,13 +197,18 @@ def test_invalid_numbers_do_not_show_validator_messages(args: list[str], message
     assert "Input should be" not in shown
 
 
-@pytest.mark.parametrize("flags", ["--nodes --services", "--all --membership", "--history", "--nodes --follow"])
+@pytest.mark.parametrize(
+    "flags", ["--nodes --services", "--all --membership", "--history", "--nodes --follow"]
+)
 def test_status_rejects_conflicting_options(flags: str) -> None:
     assert flags.rsplit(maxsplit=1)[-1] in rejected("status", *flags.split())
 
 
 def test_loading_all_commands_does_not_import_torch() -> None:
-    code = "import sys, reknit.cli.app, reknit.launcher.launcher; reknit.cli.app.application(); print(*sys.modules)"
+    code = (
+        "import sys, reknit.cli.app, reknit.launcher.launcher; reknit.cli.app.application(); "
+        "print(*sys.modules)"
+    )
     assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
 
@@ -242,7 +275,10 @@ def test_config_show_names_the_sources(tmp_path: Path, monkeypatch: pytest.Monke
     rows = {row["name"]: row for row in json.loads(result.stdout)}
     assert (rows["slots"]["value"], rows["slots"]["source"]) == (16, "environment REKNIT_SLOTS")
     assert (rows["nnodes"]["value"], rows["nnodes"]["source"]) == ("1:4", "environment PET_NNODES")
-    assert (rows["last_call"]["value"], rows["last_call"]["source"]) == (1.5, f"file {tmp_path / 'reknit.toml'}")
+    assert (rows["last_call"]["value"], rows["last_call"]["source"]) == (
+        1.5,
+        f"file {tmp_path / 'reknit.toml'}",
+    )
     assert rows["keep"]["source"] == "default"
     assert "unknown environment variable REKNIT_SLOTZ; did you mean REKNIT_SLOTS?" in result.stderr
     assert "slots" in call("config", "show").stdout
@@ -272,7 +308,9 @@ def test_invalid_config_file_is_rejected(tmp_path: Path) -> None:
 def test_doctor_runs_all_checks() -> None:
     result = call("doctor", "--json")
     findings = json.loads(result.stdout)
-    assert {"python", "torch", "nats-server", "home", "disk", "clock"} <= {f["what"] for f in findings}
+    assert {"python", "torch", "nats-server", "home", "disk", "clock"} <= {
+        f["what"] for f in findings
+    }
     assert {f["state"] for f in findings} <= {"ok", "warn", "fail"}
     assert all(f["todo"] for f in findings if f["state"] != "ok")
     assert result.exit_code == int(any(f["state"] == "fail" for f in findings))

@@ -31,7 +31,9 @@ reknit.cli.main()
 
 
 def rejected(sandbox: Sandbox, *flags: str, code: int = 2) -> str:
-    """Run a command that must fail without leaving a job or a process behind, and return its output."""
+    """Run a command that must fail without leaving a job or a process behind, and return its
+    output.
+    """
     run = sandbox.call("run", "--job", "j", *flags, str(sandbox.script("s.py", SCRIPT)), code=code)
     assert "Traceback" not in run.shown
     assert "script-started" not in run.shown
@@ -52,7 +54,9 @@ def rejected(sandbox: Sandbox, *flags: str, code: int = 2) -> str:
     ],
 )
 @pytest.mark.slow
-def test_run_rejects_an_unusable_flag_value(sandbox: Sandbox, flag: str, value: str, token: str) -> None:
+def test_run_rejects_an_unusable_flag_value(
+    sandbox: Sandbox, flag: str, value: str, token: str
+) -> None:
     assert token in rejected(sandbox, flag, value)
 
 
@@ -84,16 +88,23 @@ def test_run_names_an_unreachable_broker_without_its_password(sandbox: Sandbox) 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code"), [pytest.param(("doctor",), 1, marks=pytest.mark.slow), (("run", "s.py"), 2)]
+    ("arguments", "code"),
+    [pytest.param(("doctor",), 1, marks=pytest.mark.slow), (("run", "s.py"), 2)],
 )
 def test_command_fails_when_no_directory_can_hold_a_socket(
     sandbox: Sandbox, arguments: tuple[str, ...], code: int
 ) -> None:
     sandbox.script("s.py", SCRIPT)
     (tmpdir := sandbox.directory / ("0" * 116)).mkdir()
-    main = "import reknit.cli, reknit.config.socket_directory as sockets; sockets._FALLBACKS = (); reknit.cli.main()"
+    main = (
+        "import reknit.cli, reknit.config.socket_directory as sockets; sockets._FALLBACKS = (); "
+        "reknit.cli.main()"
+    )
     command = Command(
-        sandbox, [sys.executable, "-c", main, *arguments], sandbox.env | {"TMPDIR": str(tmpdir)}, subprocess.PIPE
+        sandbox,
+        [sys.executable, "-c", main, *arguments],
+        sandbox.env | {"TMPDIR": str(tmpdir)},
+        subprocess.PIPE,
     )
     assert command.wait() == code, command.shown
     assert "TMPDIR" in command.shown
@@ -102,7 +113,10 @@ def test_command_fails_when_no_directory_can_hold_a_socket(
 
 def test_ctrl_c_during_imports_exits_without_a_traceback(sandbox: Sandbox) -> None:
     command = Command(
-        sandbox, [sys.executable, str(sandbox.script("early.py", SLOW_IMPORT))], sandbox.env, subprocess.PIPE
+        sandbox,
+        [sys.executable, str(sandbox.script("early.py", SLOW_IMPORT))],
+        sandbox.env,
+        subprocess.PIPE,
     )
     sandbox.commands.append(command)
     command.until("importing")
@@ -112,4 +126,6 @@ def test_ctrl_c_during_imports_exits_without_a_traceback(sandbox: Sandbox) -> No
 
 
 def test_package_is_executable_as_a_module() -> None:
-    assert subprocess.check_output([sys.executable, "-m", "reknit", "--version"], text=True).startswith("reknit ")
+    assert subprocess.check_output(
+        [sys.executable, "-m", "reknit", "--version"], text=True
+    ).startswith("reknit ")

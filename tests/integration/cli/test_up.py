@@ -16,15 +16,23 @@ from support.launchers import Sandbox
 
 @pytest.mark.slow
 def test_services_receive_the_settings_of_the_file(sandbox: Sandbox) -> None:
-    """`reknit up` runs the services in another directory, so they cannot read the file themselves."""
+    """`reknit up` runs the services in another directory, so they cannot read the file
+    themselves.
+    """
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         sandbox.script("reknit.toml", f'monitor_port = {port}\nlog_format = "json"\n')
         sandbox.call("up")
         log = sandbox.home / "up" / "logs" / "monitor.log"
-        until(lambda: f":{port}" in log.read_text(), "the monitor to report that its port is in use")
+        until(
+            lambda: f":{port}" in log.read_text(), "the monitor to report that its port is in use"
+        )
         sandbox.call("down")
-    assert any(json.loads(line)["level"] == "error" for line in log.read_text().splitlines() if f":{port}" in line)
+    assert any(
+        json.loads(line)["level"] == "error"
+        for line in log.read_text().splitlines()
+        if f":{port}" in line
+    )
     sandbox.assert_no_processes()
 
 
@@ -44,7 +52,12 @@ def test_up_keeps_its_endpoint_after_a_kill_and_down_ignores_reused_pids(sandbox
     assert (sandbox.home / "up/endpoint.json").read_text() == endpoint
 
     extra = sandbox.start("service", "monitor")
-    until(lambda: len(sandbox.pids("reknit.services.monitor")) == 2, "a second monitor", 60.0, every=0.1)
+    until(
+        lambda: len(sandbox.pids("reknit.services.monitor")) == 2,
+        "a second monitor",
+        60.0,
+        every=0.1,
+    )
     extra.signal(signal.SIGTERM)
     assert extra.wait() in {0, 143, -signal.SIGTERM}
     sandbox.call("down")

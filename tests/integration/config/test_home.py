@@ -48,7 +48,9 @@ def test_job_files_are_private_to_owner(home: Home) -> None:
 
 def test_secret_is_created_once_under_concurrency(home: Home) -> None:
     found: list[str] = []
-    threads = [threading.Thread(target=lambda: found.append(home.job("j").secret())) for _ in range(8)]
+    threads = [
+        threading.Thread(target=lambda: found.append(home.job("j").secret())) for _ in range(8)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -76,7 +78,10 @@ def test_missing_or_empty_secret_file_is_rejected(tmp_path: Path, content: str |
 def test_locks_are_released_when_holder_dies(home: Home) -> None:
     job = home.job("j")
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLD, str(home.root)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", HOLD, str(home.root)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     try:
         assert holder.stdout is not None
@@ -131,7 +136,9 @@ def test_jobs_are_listed_latest_first(home: Home) -> None:
     assert [job.name for job in home.jobs()] == ["new", "middle", "old", "j"]
     home.job("old").note(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
     os.utime(home.job("old").run_file, (100, 100))
-    assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], "running jobs must be listed first"
+    assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], (
+        "running jobs must be listed first"
+    )
 
 
 def test_unwritable_state_directory_is_rejected() -> None:

@@ -1,4 +1,6 @@
-"""Tests for host discovery from scripts and files, name resolution, and keeping the last valid list on errors."""
+"""Tests for host discovery from scripts and files, name resolution, and keeping the last valid list
+on errors.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +38,18 @@ def listing(directory: Path, text: str) -> Source:
 
 
 def test_host_list_is_parsed() -> None:
-    text = "n1:4\n\n  n2  # in repair until Monday\n# n3\n10.0.0.7:2\n[fd00::7]:8\nfd00:0::8\n[fd00::9]\n"
-    assert host_list.parse(text) == {"n1": 4, "n2": 0, "10.0.0.7": 2, "fd00::7": 8, "fd00::8": 0, "fd00::9": 0}
+    text = (
+        "n1:4\n\n  n2  # in repair until Monday\n# "
+        "n3\n10.0.0.7:2\n[fd00::7]:8\nfd00:0::8\n[fd00::9]\n"
+    )
+    assert host_list.parse(text) == {
+        "n1": 4,
+        "n2": 0,
+        "10.0.0.7": 2,
+        "fd00::7": 8,
+        "fd00::8": 0,
+        "fd00::9": 0,
+    }
 
 
 @pytest.mark.parametrize(
@@ -101,7 +113,9 @@ def test_labels_are_parsed_and_formatted() -> None:
 def test_speed_label_is_parsed() -> None:
     assert labels.speed_of(labels.parse("speed=0.5,rack=r7")) == 0.5
     assert labels.speed_of({"rack": "r7"}) is None
-    assert labels.speed_of({"speed": "slow"}) is None, "an invalid value in an old event log must be ignored"
+    assert labels.speed_of({"speed": "slow"}) is None, (
+        "an invalid value in an old event log must be ignored"
+    )
 
 
 @pytest.mark.parametrize(
@@ -120,7 +134,10 @@ def test_invalid_label_is_rejected(text: str) -> None:
 
 
 def test_hosts_are_read_from_script(tmp_path: Path) -> None:
-    assert asyncio.run(read(script(tmp_path, "echo n1:2; echo noise >&2; echo n2"))) == {"n1": 2, "n2": 0}
+    assert asyncio.run(read(script(tmp_path, "echo n1:2; echo noise >&2; echo n2"))) == {
+        "n1": 2,
+        "n2": 0,
+    }
 
 
 def test_hosts_are_read_from_file(tmp_path: Path) -> None:
@@ -130,7 +147,10 @@ def test_hosts_are_read_from_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("body", "why"),
     [
-        ("echo n1; echo no route to the API >&2; exit 3", "exited with code 3: no route to the API"),
+        (
+            "echo n1; echo no route to the API >&2; exit 3",
+            "exited with code 3: no route to the API",
+        ),
         ("kill -9 $$", "killed by SIGKILL"),
         ("printf 'n1\\377'", "not valid text"),
         ("echo n1:many", "line 1"),
@@ -196,7 +216,10 @@ def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
         assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"),)
         assert await watch.poll() is None
         listing(tmp_path, "10.0.0.1:2\n10.0.0.2\n")
-        assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"), host("10.0.0.2", 0, "10.0.0.2"))
+        assert await watch.poll() == (
+            host("10.0.0.1", 2, "10.0.0.1"),
+            host("10.0.0.2", 0, "10.0.0.2"),
+        )
         assert await watch.poll() is None
         assert watch.take_messages() == []
 
@@ -243,7 +266,9 @@ def test_unresolvable_host_is_reported_and_kept(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_previous_addresses_are_kept_while_resolution_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_previous_addresses_are_kept_while_resolution_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The first lookup uses the real resolver. Only the later failure is simulated."""
 
     async def scenario() -> None:
@@ -266,7 +291,9 @@ def test_previous_addresses_are_kept_while_resolution_fails(tmp_path: Path, monk
 
 def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
     async def scenario() -> None:
-        hosts = await HostListWatcher(listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7").poll()
+        hosts = await HostListWatcher(
+            listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7"
+        ).poll()
         assert hosts is not None
         assert "10.0.0.7" in hosts[0].addresses
         assert hosts[1].addresses == ("10.0.0.9",)

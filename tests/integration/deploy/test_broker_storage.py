@@ -1,4 +1,6 @@
-"""Tests for a broker whose store and TMPDIR are on different file systems. nats-server judges each copy."""
+"""Tests for a broker whose store and TMPDIR are on different file systems. nats-server judges each
+copy.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,10 @@ async def publish(broker: Broker, subjects: str = "", size: int = 8) -> str:
     try:
         for subject in subjects:
             reason = os.urandom(size).hex()
-            await bus.publish("j", Alert(alert="a", subject=subject, state="raised", severity="info", reason=reason))
+            await bus.publish(
+                "j",
+                Alert(alert="a", subject=subject, state="raised", severity="info", reason=reason),
+            )
         return "".join(received.event.subject for received in await bus.backlog())
     finally:
         await bus.close()

@@ -1,4 +1,6 @@
-"""Tests for the embedded broker: one server per store, a stable endpoint and credentials, and error messages."""
+"""Tests for the embedded broker: one server per store, a stable endpoint and credentials, and error
+messages.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,11 @@ def test_credentials_are_private_to_owner(broker: Broker) -> None:
 
 def test_broker_listens_only_on_loopback(broker: Broker) -> None:
     assert broker.pid
-    listening = [c.laddr for c in psutil.Process(broker.pid).net_connections() if c.status == psutil.CONN_LISTEN]
+    listening = [
+        c.laddr
+        for c in psutil.Process(broker.pid).net_connections()
+        if c.status == psutil.CONN_LISTEN
+    ]
     assert {address.ip for address in listening} == {"127.0.0.1"}
     assert len(listening) == 1
 
@@ -73,7 +79,9 @@ def test_port_in_use_error_names_process_and_option(tmp_path: Path) -> None:
         other.listen()
         port = other.getsockname()[1]
         broker = Broker(tmp_path, port)
-        with pytest.raises(UsageError, match=f"port {port} is in use by pid {os.getpid()}") as raised:
+        with pytest.raises(
+            UsageError, match=f"port {port} is in use by pid {os.getpid()}"
+        ) as raised:
             broker.start()
         assert "--port" in raised.value.hint
         assert not broker.alive
@@ -100,7 +108,9 @@ def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
         other.listen()
         choices = [other.getsockname()[1]]
         choose = Broker._choose_port
-        monkeypatch.setattr(Broker, "_choose_port", lambda self: (choices.pop(), True) if choices else choose(self))
+        monkeypatch.setattr(
+            Broker, "_choose_port", lambda self: (choices.pop(), True) if choices else choose(self)
+        )
         broker = Broker(tmp_path)
         try:
             broker.start()
@@ -110,7 +120,9 @@ def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
 
 
 def test_second_broker_on_same_store_is_rejected(broker: Broker) -> None:
-    with pytest.raises(UsageError, match=f"another broker \\(pid {broker.pid}\\) is using the store"):
+    with pytest.raises(
+        UsageError, match=f"another broker \\(pid {broker.pid}\\) is using the store"
+    ):
         Broker(broker.store).start()
     assert broker.alive
 
@@ -127,9 +139,13 @@ def test_corrupt_credentials_file_is_reported(tmp_path: Path) -> None:
         Broker(tmp_path).start()
 
 
-def test_server_exit_at_startup_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_exit_at_startup_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
-        Broker, "_config", lambda *_: json.dumps({"port": 1, "jetstream": {"store_dir": "/dev/null/x"}})
+        Broker,
+        "_config",
+        lambda *_: json.dumps({"port": 1, "jetstream": {"store_dir": "/dev/null/x"}}),
     )
     with pytest.raises(ControlPlaneUnreachable, match="nats-server exited with"):
         Broker(tmp_path).start()
@@ -168,14 +184,19 @@ time.sleep(600)
 
 @pytest.mark.parametrize("dies", ["yes", "no"])
 def test_broker_exits_with_parent_only_when_requested(tmp_path: Path, dies: str) -> None:
-    parent = subprocess.Popen([sys.executable, "-c", _PARENT, str(tmp_path), dies], stdout=subprocess.PIPE, text=True)
+    parent = subprocess.Popen(
+        [sys.executable, "-c", _PARENT, str(tmp_path), dies], stdout=subprocess.PIPE, text=True
+    )
     assert parent.stdout
     server = psutil.Process(int(parent.stdout.readline()))
     try:
         parent.send_signal(signal.SIGKILL)
         parent.wait()
         if dies == "yes":
-            wait_until(lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE, "the broker to exit")
+            wait_until(
+                lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE,
+                "the broker to exit",
+            )
         else:
             assert server.is_running()
             with pytest.raises(UsageError, match=f"pid {server.pid}"):
@@ -246,12 +267,18 @@ finally:
     ("line", "reason"),
     [
         (
-            "[ERR] JetStream failed to store a msg on stream 'R > E': write 1.blk: no space left on device",
+            (
+                "[ERR] JetStream failed to store a msg on stream 'R > E': write 1.blk: no space left "
+                "on device"
+            ),
             "no space left",
         ),
         ("[ERR] Critical write error: write 1.blk: input/output error", "input/output error"),
         ("[WRN] JetStream failed to store a msg on stream 'R > E': maximum bytes exceeded", ""),
-        ("[ERR] JetStream failed to store a msg on stream: write 1.blk: disk quota exceeded", "disk quota exceeded"),
+        (
+            "[ERR] JetStream failed to store a msg on stream: write 1.blk: disk quota exceeded",
+            "disk quota exceeded",
+        ),
         ("[INF] Server is ready", ""),
     ],
 )
@@ -265,7 +292,10 @@ def test_write_error_is_extracted_from_server_log(line: str, reason: str) -> Non
 def test_full_disk_is_reported_and_broker_restarts_when_space_is_freed(tmp_path: Path) -> None:
     own_mounts = ["unshare", "--map-root-user", "--mount"]
     possible = [*own_mounts, "mount", "-t", "tmpfs", "tmpfs", str(tmp_path)]
-    if shutil.which("unshare") is None or subprocess.run(possible, capture_output=True, check=False).returncode:
+    if (
+        shutil.which("unshare") is None
+        or subprocess.run(possible, capture_output=True, check=False).returncode
+    ):
         pytest.skip("no mount namespaces here")
     command = [*own_mounts, sys.executable, "-c", _FULL, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)

@@ -10,7 +10,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from reknit.deploy.process_supervisor import Backoff, BrokerFailureCounter, Notice, ProcessSupervisor, Program
+from reknit.deploy.process_supervisor import (
+    Backoff,
+    BrokerFailureCounter,
+    Notice,
+    ProcessSupervisor,
+    Program,
+)
 from support.agents import alive, until
 
 FAST = Backoff(initial=0.01, maximum=0.05, healthy=1.0, max_failures=3)
@@ -32,7 +38,9 @@ async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
     first = supervisor.pid("p")
     assert first is not None
     os.kill(first, signal.SIGKILL)
-    await wait_until(lambda: supervisor.pid("p") not in {None, first}, "the process to be restarted")
+    await wait_until(
+        lambda: supervisor.pid("p") not in {None, first}, "the process to be restarted"
+    )
     assert [mark.what for mark in supervisor.marks] == ["p"]
     await supervisor.stop(5.0)
     assert [n.what for n in notices] == ["started", "died", "started", "ended"]
@@ -54,7 +62,9 @@ async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -
 
 def test_backoff_grows_until_failure_limit() -> None:
     backoff = Backoff(initial=0.1, maximum=0.5, max_failures=6)
-    assert [backoff.pause(n) for n in range(1, 7)] == pytest.approx([0.1, 0.2, 0.4, 0.5, 0.5, None], nan_ok=True)
+    assert [backoff.pause(n) for n in range(1, 7)] == pytest.approx(
+        [0.1, 0.2, 0.4, 0.5, 0.5, None], nan_ok=True
+    )
 
 
 def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
@@ -83,7 +93,10 @@ async def test_output_is_captured_including_long_and_unterminated_lines() -> Non
     async def final(_code: int) -> bool:
         return True
 
-    source = "import sys; print('a'); print('b' * 300_000); print('err', file=sys.stderr); print('end', end='')"
+    source = (
+        "import sys; print('a'); print('b' * 300_000); print('err', file=sys.stderr); "
+        "print('end', end='')"
+    )
     await supervisor.start(python("p", source), final)
     await supervisor.wait("p")
     out = [line for error, line in output if not error]
@@ -96,9 +109,14 @@ async def test_output_is_captured_including_long_and_unterminated_lines() -> Non
 async def test_stop_escalates_to_sigkill() -> None:
     supervisor = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: ready.extend(lines))
     ready: list[str] = []
-    ignores_sigterm = "import signal, time; signal.signal(15, signal.SIG_IGN); print('r', flush=True); time.sleep(1000)"
+    ignores_sigterm = (
+        "import signal, time; signal.signal(15, signal.SIG_IGN); print('r', flush=True); "
+        "time.sleep(1000)"
+    )
     await supervisor.start(python("stubborn", ignores_sigterm))
-    await supervisor.start(python("frozen", "import time; print('r', flush=True); time.sleep(1000)"))
+    await supervisor.start(
+        python("frozen", "import time; print('r', flush=True); time.sleep(1000)")
+    )
     await wait_until(lambda: len(ready) == 2, "both processes to start")
     supervisor.signal("frozen", signal.SIGSTOP)
     pids = [mark.pid for mark in supervisor.marks]
@@ -109,7 +127,10 @@ async def test_stop_escalates_to_sigkill() -> None:
 async def test_kill_terminates_process_group() -> None:
     output: list[str] = []
     supervisor = ProcessSupervisor(lambda _: None, lambda _n, _e, lines: output.extend(lines))
-    source = "import subprocess, time; print(subprocess.Popen(['sleep', '1000']).pid, flush=True); time.sleep(1000)"
+    source = (
+        "import subprocess, time; print(subprocess.Popen(['sleep', '1000']).pid, flush=True); "
+        "time.sleep(1000)"
+    )
     await supervisor.start(python("p", source))
     await wait_until(lambda: output, "grandchild")
     supervisor.kill()
@@ -132,7 +153,10 @@ def test_children_die_with_their_parent() -> None:
     parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
     child = int(parent.stdout.readline())
-    until(lambda: "sleep(1000)" in " ".join(psutil.Process(child).cmdline()[-1:]), "the child is the program")
+    until(
+        lambda: "sleep(1000)" in " ".join(psutil.Process(child).cmdline()[-1:]),
+        "the child is the program",
+    )
     parent.kill()
     parent.communicate()
     until(lambda: not alive(child), "the child is gone")
@@ -158,7 +182,9 @@ print(left, len(before), [p.pid for p in psutil.Process().children(recursive=Tru
 
 
 def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
-    done = subprocess.run([sys.executable, "-c", SWEEPER], capture_output=True, text=True, timeout=90, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", SWEEPER], capture_output=True, text=True, timeout=90, check=True
+    )
     assert done.stdout.split("\n")[0] == "[] 3 []", done.stdout
 
 

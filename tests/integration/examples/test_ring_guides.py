@@ -37,7 +37,9 @@ def test_guides_contain_examples() -> None:
 
 @pytest.mark.parametrize("name", examples())
 @pytest.mark.slow
-def test_example_output_is_same_with_one_and_two_workers(name: str, endpoint: Endpoint, tmp_path: Path) -> None:
+def test_example_output_is_same_with_one_and_two_workers(
+    name: str, endpoint: Endpoint, tmp_path: Path
+) -> None:
     expected = run(None, name)
     assert expected
     with WorkerGroup(endpoint, tmp_path, "support.pages:run", name=name, joins=False) as group:

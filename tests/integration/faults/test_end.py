@@ -17,7 +17,9 @@ TOTAL = 4
 
 @pytest.mark.parametrize("seed", range(4))
 def test_finished_worker_exits_without_breaking_the_ring(seed: int) -> None:
-    """One worker is late in the last step, and each worker closes its connections as soon as it finishes."""
+    """One worker is late in the last step, and each worker closes its connections as soon as it
+    finishes.
+    """
     draw = random.Random(seed)
     rings = Rings()
     names = list("abcd")

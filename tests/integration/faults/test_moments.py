@@ -1,7 +1,9 @@
-"""Fault injection at each message of a run, from the first handshake to the last lap, at chosen byte offsets.
+"""Fault injection at each message of a run, from the first handshake to the last lap, at chosen
+byte offsets.
 
-The rings run in one process over real sockets, and `support.ring.wires` can break any connection at any byte. These
-tests sample the messages; the simulation in tests/unit/worker/ring covers event orderings.
+The rings run in one process over real sockets, and `support.ring.wires` can break any connection at
+any byte. These tests sample the messages; the simulation in tests/unit/worker/ring covers event
+orderings.
 """
 
 from __future__ import annotations
@@ -33,11 +35,17 @@ FAULTS: dict[str, FaultFactory] = {
     "the host it is for is gone": lambda s: s.silences("to"),
     "another host is gone": lambda s: s.silences("other"),
     "it is held back until the ring is made anew": lambda s: s.delays(),
-    **{f"a bit of it turns over, {part:g} on": lambda s, p=part: s.flips(p) for part in (0, 0.2, 0.5, 0.8, 1)},  # type: ignore[misc]
+    **{
+        f"a bit of it turns over, {part:g} on": lambda s, p=part: s.flips(p)
+        for part in (0, 0.2, 0.5, 0.8, 1)
+    },  # type: ignore[misc]
     "both ends die": lambda s: s.kills("sender", "to"),
     "neighbours of nobody are left: all but one die": lambda s: s.kills("sender", "to", "other"),
 }
-"""Faults to inject at a message. An offset of 0.1 is in the frame header, and 0.5 is in the payload."""
+"""Faults to inject at a message.
+
+An offset of 0.1 is in the frame header, and 0.5 is in the payload.
+"""
 
 
 SETUPS: dict[str, dict[str, Any]] = {
@@ -51,7 +59,10 @@ SETUPS: dict[str, dict[str, Any]] = {
 
 @functools.cache
 def messages(way: str) -> tuple[Key, ...]:
-    """Return the kind and index of each message in a failure-free run. BYE is omitted because it may arrive late."""
+    """Return the kind and index of each message in a failure-free run.
+
+    BYE is omitted because it may arrive late.
+    """
     with Scenario("abcd", **SETUPS[way]) as scenario:
         return tuple((m.what, m.nth) for m in scenario.play() if m.what != "BYE")
 
@@ -87,7 +98,11 @@ def test_ring_recovers_from_fault_at_sampled_messages(plot: str) -> None:
 def test_ring_recovers_when_first_or_last_message_of_a_kind_breaks(what: str) -> None:
     keys = [key for key in messages("alike") if key[0] == what]
     for key in keys[0], keys[-1]:
-        for plot in "sender dies after 0.5 of it", "to dies after 0.1 of it", "reset after 0.5 of it":
+        for plot in (
+            "sender dies after 0.5 of it",
+            "to dies after 0.1 of it",
+            "reset after 0.5 of it",
+        ):
             run_with_fault("alike", key, plot)
 
 
@@ -100,7 +115,8 @@ def matches_frame(what: str, sender: str, step: int, piece: int) -> Callable[[Me
 
 FIRST: dict[str, tuple[Callable[[Message], bool], FaultFactory]] = {
     "in the gradients": (matches_frame("REDUCE", "b", 1, 1), lambda s: s.kills("c")),
-    # The last active worker has the full result and the others have part of it, so the result is resent.
+    # The last active worker has the full result and the others have part of it, so the result is
+    # resent.
     "in the result": (matches_frame("FINAL", "a", 1, 0), lambda s: s.kills("b")),
     "in the result's last piece": (matches_frame("FINAL", "c", 1, 3), lambda s: s.kills("d", at=0)),
     "no death, a reset": (matches_frame("FINAL", "b", 1, 2), lambda s: s.resets()),
@@ -117,17 +133,24 @@ SECOND = {
 
 @functools.cache
 def recovery_messages(first: str) -> tuple[Key, ...]:
-    """Return the messages that follow the first fault, up to those of the first step reduced after recovery."""
+    """Return the messages that follow the first fault, up to those of the first step reduced after
+    recovery.
+    """
     when, plot = FIRST[first]
     with Scenario("abcdef") as scenario:
         scenario.at(when, plot(scenario))
         after = [m for m in scenario.play() if m.generation == 2]
     step = min(m.step for m in after if m.what in ("REDUCE", "FINAL"))
-    return tuple((m.what, m.nth) for m in after if m.step <= step and m.what != "BYE" and m.nth < 40)
+    return tuple(
+        (m.what, m.nth) for m in after if m.step <= step and m.what != "BYE" and m.nth < 40
+    )
 
 
 def run_with_two_faults(first: str, key: Key, second: str) -> bool:
-    """Inject both faults. Return False if the second did not trigger, since resends depend on timing."""
+    """Inject both faults.
+
+    Return False if the second did not trigger, since resends depend on timing.
+    """
     when, plot = FIRST[first]
     with Scenario("abcdef") as scenario:
         scenario.at(when, plot(scenario))
@@ -145,4 +168,6 @@ def test_ring_recovers_from_second_fault_during_recovery(first: str, second: str
     keys = recovery_messages(first)
     offset = sum((first + second).encode()) % len(keys)
     # If the second fault does not trigger at one message, try the next message.
-    assert any(run_with_two_faults(first, key, second) for key in (*keys[offset:], *keys[:offset])[:12])
+    assert any(
+        run_with_two_faults(first, key, second) for key in (*keys[offset:], *keys[:offset])[:12]
+    )

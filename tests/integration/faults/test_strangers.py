@@ -1,4 +1,6 @@
-"""Tests for peers that send garbage, stale handshakes or nothing, on a listening port or on an established link."""
+"""Tests for peers that send garbage, stale handshakes or nothing, on a listening port or on an
+established link.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,9 @@ def invalid_clients(scenario: Scenario) -> Iterator[list[int]]:
                 else:
                     # A member of generation 0 knows the secret.
                     done[1] += 1
-                    peer_authentication.initiate(sock, Hello("job", "ring", 0, "b", 1, worker.name), "secret")
+                    peer_authentication.initiate(
+                        sock, Hello("job", "ring", 0, "b", 1, worker.name), "secret"
+                    )
             while len(open_sockets) > 20:
                 open_sockets.pop(0).close()
         for sock in open_sockets:
@@ -80,12 +84,15 @@ def test_ring_recovers_despite_garbage_and_stale_handshakes(step: int) -> None:
     with Scenario("abcd", total=8) as scenario, invalid_clients(scenario) as done:
 
         def follows(faults: int, generation: int) -> bool:
-            # The flood can also cause a new generation, so the numbers of the generations are not known in advance.
+            # The flood can also cause a new generation, so the numbers of the generations are not
+            # known in advance.
             return len(scenario.broke) == faults and generation > scenario.broke[-1][0].generation
 
         scenario.at(lambda m: m.what == "REDUCE" and m.step == step, scenario.kills("to"))
         scenario.at(lambda m: follows(1, m.generation) and m.what == "TOKEN", scenario.resets())
-        scenario.at(lambda m: follows(2, m.generation) and m.what == "FINAL", scenario.silences("sender"))
+        scenario.at(
+            lambda m: follows(2, m.generation) and m.what == "FINAL", scenario.silences("sender")
+        )
         scenario.play()
     assert all(done)
 
@@ -93,9 +100,13 @@ def test_ring_recovers_despite_garbage_and_stale_handshakes(step: int) -> None:
 # Invalid frames on an established link
 
 
-def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, payload: bytes = b"") -> bytes:
+def frame(
+    kind: Kind, generation: int, step: int, piece: int, coverage: int, payload: bytes = b""
+) -> bytes:
     check = frames.payload_checksum(memoryview(payload))
-    return Header(kind, generation, step, piece, coverage, len(payload), check=check).pack() + payload
+    return (
+        Header(kind, generation, step, piece, coverage, len(payload), check=check).pack() + payload
+    )
 
 
 @pytest.mark.parametrize(
@@ -126,7 +137,10 @@ def frame(kind: Kind, generation: int, step: int, piece: int, coverage: int, pay
 @pytest.mark.parametrize("to", "abd")
 def test_unexpected_frame_breaks_link_and_is_discarded(data: bytes, to: str) -> None:
     with Scenario("abcd") as scenario:
-        scenario.at(lambda m: m.step == 2 and m.to == to and m.what in ("REDUCE", "FINAL"), scenario.puts_in(data))
+        scenario.at(
+            lambda m: m.step == 2 and m.to == to and m.what in ("REDUCE", "FINAL"),
+            scenario.puts_in(data),
+        )
         scenario.play()
         assert scenario.rings.generation > 1
 
@@ -168,10 +182,14 @@ def replace_address(rings: Rings, name: str, address: str, names: str) -> None:
     """Announce a new generation in which the member `name` has the address `address`."""
     rings.generation += 1
     members = tuple(
-        msgspec.structs.replace(rings.workers[n].member, address=address) if n == name else rings.workers[n].member
+        msgspec.structs.replace(rings.workers[n].member, address=address)
+        if n == name
+        else rings.workers[n].member
         for n in names
     )
-    rings.latest = WorldChanged(generation=rings.generation, run="run", status="running", members=members)
+    rings.latest = WorldChanged(
+        generation=rings.generation, run="run", status="running", members=members
+    )
     for n in names:
         if n != name:
             rings.workers[n].ring_thread.on_world(rings.latest)
@@ -198,19 +216,24 @@ def test_unresponsive_peer_is_reported_and_does_not_block_next_generation(
 
         def reports() -> list[RingBroken]:
             events = rings.workers[before].sink.events
-            return [e for e in events if isinstance(e, RingBroken) and e.generation == rings.generation]
+            return [
+                e for e in events if isinstance(e, RingBroken) and e.generation == rings.generation
+            ]
 
         wait_until(lambda: bool(reports()), what="the previous worker reports the broken link")
         assert (reports()[0].peer, reports()[0].side) == (name, "next")
         assert "handshake timed out" in reports()[0].error
-        # Repeat the membership. This time the next generation arrives while the handshake is still pending.
+        # Repeat the membership. This time the next generation arrives while the handshake is still
+        # pending.
         calls = len(server.callers)
         replace_address(rings, name, server.address, names)
         wait_until(lambda: len(server.callers) > calls, what="the previous worker reconnects")
         start_time = time.monotonic()
         rings.world(rest)
         gate.set()
-        wait_until(lambda: all(rings.workers[n].driver.state.generation == rings.generation for n in rest))
+        wait_until(
+            lambda: all(rings.workers[n].driver.state.generation == rings.generation for n in rest)
+        )
         record(
             "unresponsive peer, time to connect the next generation",
             time.monotonic() - start_time,

@@ -52,7 +52,11 @@ async def test_no_event_is_lost_or_duplicated_when_the_leader_dies(cluster: Clus
                 leader = await cluster.leader()
                 cluster.kill(leader)
                 before = count
-                await until(lambda before=before: count >= before + 100, "another hundred after the election", 90.0)
+                await until(
+                    lambda before=before: count >= before + 100,
+                    "another hundred after the election",
+                    90.0,
+                )
                 cluster.start(leader)
                 killed.append(leader)
             await asyncio.wait_for(publishing, 90.0)
@@ -63,7 +67,9 @@ async def test_no_event_is_lost_or_duplicated_when_the_leader_dies(cluster: Clus
         assert [r.event.workers for r in await subscriber.backlog(job="job")] == list(range(count))
 
 
-async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(cluster: Cluster) -> None:
+async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(
+    cluster: Cluster,
+) -> None:
     end = cluster.endpoint
     async with joined(end, "test", 60.0) as bus:
         with (
@@ -92,11 +98,20 @@ async def test_membership_changes_exactly_once_when_a_node_dies_with_the_leader(
             start_time = time.monotonic()
             cluster.kill(leader)
             b.kill()
-            await until(lambda: members() == ["a-0", "c-0"], "the membership change after the election", 90.0)
-            print(f"membership change after killing the leader and a node: {time.monotonic() - start_time:.1f} s")
+            await until(
+                lambda: members() == ["a-0", "c-0"],
+                "the membership change after the election",
+                90.0,
+            )
+            print(
+                "membership change after killing the leader and a node: "
+                f"{time.monotonic() - start_time:.1f} s"
+            )
             assert [w.generation for w in worlds()] == list(range(1, len(worlds()) + 1))
             assert worlds()[-1].removed == ("b-0",)
-            assert not [r for r in received if isinstance(r.event, WorkerExited) and r.event.node != "b"]
+            assert not [
+                r for r in received if isinstance(r.event, WorkerExited) and r.event.node != "b"
+            ]
 
 
 async def test_log_grows_to_three_replicas_when_the_third_broker_starts(tmp_path: Path) -> None:
@@ -125,12 +140,19 @@ async def test_explicit_replica_count_is_kept_by_other_clients(cluster: Cluster)
 
 
 @pytest.mark.parametrize("keys", [False, True], ids=["passwords", "keys"])
-async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp_path: Path, keys: bool) -> None:
-    """The cluster keeps placing consumers on the dead broker, and later on the restarted one, whose replica lags."""
+async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(
+    tmp_path: Path, keys: bool
+) -> None:
+    """The cluster keeps placing consumers on the dead broker, and later on the restarted one, whose
+    replica lags.
+    """
     with Cluster(tmp_path, keys=keys) as cluster:
         await cluster.formed()
         end = cluster.endpoint
-        async with joined(end, "service", 60.0) as service, joined(end.acting_as("worker", "job"), "w", 60.0) as worker:
+        async with (
+            joined(end, "service", 60.0) as service,
+            joined(end.acting_as("worker", "job"), "w", 60.0) as worker,
+        ):
             published: list[int] = []
 
             async def publish_and_read(situation: str) -> None:
@@ -141,7 +163,10 @@ async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp
                     start_time = time.monotonic()
                     assert numbers(await bus.backlog(job="job", deadline=60.0)) == published
                     seconds.append(time.monotonic() - start_time)
-                print(f"{situation}: median read {statistics.median(seconds):.3f} s, slowest {max(seconds):.3f} s")
+                print(
+                    f"{situation}: median read {statistics.median(seconds):.3f} s, slowest "
+                    f"{max(seconds):.3f} s"
+                )
 
             await cluster.wait_until_replicated()
             await publish_and_read("all brokers up")
@@ -153,8 +178,12 @@ async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(tmp
 
 
 async def test_concurrent_publishes_with_one_id_store_one_event(cluster: Cluster) -> None:
-    """The leader rejects a duplicate while it is still replicating the original, so the publisher must retry."""
+    """The leader rejects a duplicate while it is still replicating the original, so the publisher
+    must retry.
+    """
     async with joined(cluster.endpoint, "publisher", 60.0) as bus:
-        sequences = await asyncio.gather(*(bus.publish("job", numbered(1), id="a", deadline=60.0) for _ in range(20)))
+        sequences = await asyncio.gather(
+            *(bus.publish("job", numbered(1), id="a", deadline=60.0) for _ in range(20))
+        )
         assert len(set(sequences)) == 1
         assert numbers(await bus.backlog(job="job", deadline=60.0)) == [1]

@@ -1,4 +1,6 @@
-"""The files under infra/ are consistent with each other, and the programs that read them accept them."""
+"""The files under infra/ are consistent with each other, and the programs that read them accept
+them.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,8 @@ def pod_of(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_files_use_only_known_environment_variables() -> None:
-    systemd_variables = {"REKNIT_SCRIPT", "REKNIT_UP_FLAGS"}  # systemd expands these into command lines.
+    # systemd expands these into command lines.
+    systemd_variables = {"REKNIT_SCRIPT", "REKNIT_UP_FLAGS"}
     for file in filter(Path.is_file, INFRA.rglob("*")):
         named = set(re.findall(r"\bREKNIT_[A-Z_]+[A-Z]\b", file.read_text(errors="replace")))
         assert named <= KNOWN_ENV | THIRD_PARTY_ENV | systemd_variables, file
@@ -64,11 +67,15 @@ def test_files_use_only_known_environment_variables() -> None:
 
 def test_compose_runs_every_service_once_with_a_valid_endpoint() -> None:
     services = load("compose.yaml")["services"]
-    assert {s for s in services if "reknit.services" in str(services[s].get("command"))} == set(SERVICES)
+    assert {s for s in services if "reknit.services" in str(services[s].get("command"))} == set(
+        SERVICES
+    )
     for name in SERVICES:
         assert services[name]["command"] == [f"reknit.services.{name}"]
         assert services[name]["entrypoint"] == ["python", "-P", "-m"]
-        text = re.sub(r"\$\{(\w+):\?[^}]*\}", r"\1", services[name]["environment"]["REKNIT_ENDPOINT"])
+        text = re.sub(
+            r"\$\{(\w+):\?[^}]*\}", r"\1", services[name]["environment"]["REKNIT_ENDPOINT"]
+        )
         endpoint = json.loads(text)
         assert endpoint["url"] == "nats://nats:4222"
         assert (endpoint["user"], endpoint["system_user"]) == ("reknit", "system")
@@ -79,7 +86,9 @@ def test_compose_mounts_files_that_exist_and_volumes_that_are_declared() -> None
     for service in compose["services"].values():
         for volume in service.get("volumes", []):
             source = volume.split(":")[0]
-            assert source.startswith("/") or source in compose["volumes"] or (INFRA / source).is_file(), volume
+            assert (
+                source.startswith("/") or source in compose["volumes"] or (INFRA / source).is_file()
+            ), volume
         for needed in service.get("depends_on", {}):
             assert "healthcheck" in compose["services"][needed]
 
@@ -103,11 +112,15 @@ def test_alert_rules_and_dashboard_use_existing_metrics_and_states() -> None:
     """A test of the monitor checks that the reference page lists the metrics of a real scrape."""
     families = documented_metrics()
     dashboard = (INFRA / "grafana" / "dashboard.json").read_text()
-    assert {re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"reknit_\w+", dashboard)} <= families
+    assert {
+        re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"reknit_\w+", dashboard)
+    } <= families
     rules = [rule for group in load("prometheus/alerts.yml")["groups"] for rule in group["rules"]]
     assert len({rule["alert"] for rule in rules}) == len(rules)
     for rule in rules:
-        assert {re.sub("_bucket$", "", name) for name in re.findall(r"reknit_\w+", rule["expr"])} <= families
+        assert {
+            re.sub("_bucket$", "", name) for name in re.findall(r"reknit_\w+", rule["expr"])
+        } <= families
         for states in re.findall(r'state=~?"([^"]+)"', rule["expr"]):
             assert set(states.split("|")) <= set(STATES)
 
@@ -120,7 +133,11 @@ def test_kubernetes_selectors_find_their_pods() -> None:
         if document["kind"] in {"Deployment", "StatefulSet"}:
             labels = document["spec"]["template"]["metadata"]["labels"]
             assert document["spec"]["selector"]["matchLabels"].items() <= labels.items()
-    pods = [d["spec"]["template"]["metadata"]["labels"] for d in documents() if "template" in d.get("spec", {})]
+    pods = [
+        d["spec"]["template"]["metadata"]["labels"]
+        for d in documents()
+        if "template" in d.get("spec", {})
+    ]
     for service in of_kind("Service").values():
         assert any(service["spec"]["selector"].items() <= labels.items() for labels in pods)
 
@@ -131,9 +148,13 @@ def test_kubernetes_mounts_are_volumes_and_claims_exist() -> None:
             continue
         pod = pod_of(document)
         volumes = {v["name"]: v for v in pod.get("volumes", [])}
-        templates = {t["metadata"]["name"] for t in document["spec"].get("volumeClaimTemplates", [])}
+        templates = {
+            t["metadata"]["name"] for t in document["spec"].get("volumeClaimTemplates", [])
+        }
         for container in pod["containers"]:
-            assert {m["name"] for m in container.get("volumeMounts", [])} <= set(volumes) | templates
+            assert {m["name"] for m in container.get("volumeMounts", [])} <= set(
+                volumes
+            ) | templates
         for volume in volumes.values():
             claim = volume.get("persistentVolumeClaim", {}).get("claimName")
             assert claim is None or claim in of_kind("PersistentVolumeClaim")
@@ -149,9 +170,14 @@ def test_kubernetes_runs_every_service_with_a_valid_endpoint() -> None:
         order = [e["name"] for e in container["env"]]
         text = env["REKNIT_ENDPOINT"]["value"]
         for used in re.findall(r"\$\((\w+)\)", text):
-            assert order.index(used) < order.index("REKNIT_ENDPOINT"), "Kubernetes fills in earlier variables only"
+            assert order.index(used) < order.index("REKNIT_ENDPOINT"), (
+                "Kubernetes fills in earlier variables only"
+            )
         endpoint = json.loads(text)
-        assert endpoint["url"] == f"nats://nats:{of_kind('Service')['nats']['spec']['ports'][0]['port']}"
+        assert (
+            endpoint["url"]
+            == f"nats://nats:{of_kind('Service')['nats']['spec']['ports'][0]['port']}"
+        )
 
 
 def test_kubernetes_workers_are_started_with_flags_that_exist() -> None:
@@ -162,7 +188,8 @@ def test_kubernetes_workers_are_started_with_flags_that_exist() -> None:
     assert (INFRA.parent / Path(args[script]).relative_to("/app")).is_file()
     flags = [arg.partition("=")[0].removeprefix("--").replace("-", "_") for arg in args[1:script]]
     assert set(flags) <= set(NAMES)
-    env = {e["name"] for e in container["env"]} | {"JOB_COMPLETION_INDEX"}  # Set in every indexed Job.
+    # Set in every indexed Job.
+    env = {e["name"] for e in container["env"]} | {"JOB_COMPLETION_INDEX"}
     assert set(re.findall(r"\$\((\w+)\)", " ".join(args))) <= env
     mounts = {m["name"]: m["mountPath"] for m in container["volumeMounts"]}
     checkpoints = next(a.split("=")[1] for a in args if a.startswith("--checkpoint-dir"))
@@ -184,7 +211,10 @@ def test_scaling_role_grants_only_what_the_provider_uses() -> None:
     code = inspect.getsource(kubernetes)
     for rule in role["rules"]:
         (group,), (resource,) = rule["apiGroups"], rule["resources"]
-        assert f"/apis/{group}/v1/namespaces/{{namespace}}/{resource.partition('/')[0]}/{{name}}" in code
+        assert (
+            f"/apis/{group}/v1/namespaces/{{namespace}}/{resource.partition('/')[0]}/{{name}}"
+            in code
+        )
         assert rule["verbs"] == ["patch"]
 
 
@@ -203,11 +233,15 @@ def test_kubernetes_pod_receives_its_run_id_name_and_address() -> None:
     (container,) = pod_of(of_kind("Job")["digits"])["containers"]
     env = {"NATS_PASSWORD": "pw"}
     env |= {e["name"]: POD_FIELDS[at] for e in container["env"] if (at := _field(e))}
-    env["JOB_COMPLETION_INDEX"] = POD_FIELDS["metadata.labels['batch.kubernetes.io/job-completion-index']"]
+    env["JOB_COMPLETION_INDEX"] = POD_FIELDS[
+        "metadata.labels['batch.kubernetes.io/job-completion-index']"
+    ]
     args = [re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], arg) for arg in container["args"]]
     assert "--node=digits-3" in args, "a replacement pod must get the same name"
     assert "--host=10.0.0.7" in args
-    assert env["REKNIT_RUN_ID"] == POD_FIELDS["metadata.labels['batch.kubernetes.io/controller-uid']"]
+    assert (
+        env["REKNIT_RUN_ID"] == POD_FIELDS["metadata.labels['batch.kubernetes.io/controller-uid']"]
+    )
 
 
 def _field(entry: dict[str, Any]) -> str:
@@ -224,17 +258,24 @@ def test_kubernetes_volume_is_writable_by_the_user_of_the_image() -> None:
 
 def test_kubernetes_disruption_budget_matches_nnodes() -> None:
     (container,) = pod_of(of_kind("Job")["digits"])["containers"]
-    (minimum, most) = next(a.partition("=")[2] for a in container["args"] if a.startswith("--nnodes")).split(":")
+    (minimum, most) = next(
+        a.partition("=")[2] for a in container["args"] if a.startswith("--nnodes")
+    ).split(":")
     budget = of_kind("PodDisruptionBudget")["digits"]["spec"]
     assert budget["minAvailable"] == int(minimum)
-    assert budget["selector"]["matchLabels"] == of_kind("Job")["digits"]["spec"]["template"]["metadata"]["labels"]
+    assert (
+        budget["selector"]["matchLabels"]
+        == of_kind("Job")["digits"]["spec"]["template"]["metadata"]["labels"]
+    )
     job = of_kind("Job")["digits"]["spec"]
     assert job["completions"] == job["parallelism"] == int(most)
 
 
 @pytest.mark.skipif(not shutil.which("kubectl"), reason="kubectl is not installed")
 def test_kustomize_builds_all_manifests() -> None:
-    made = subprocess.run(["kubectl", "kustomize", INFRA], check=False, capture_output=True, text=True)
+    made = subprocess.run(
+        ["kubectl", "kustomize", INFRA], check=False, capture_output=True, text=True
+    )
     assert made.returncode == 0, made.stderr
     kinds = [d["kind"] for d in yaml.safe_load_all(made.stdout)]
     assert sorted(kinds) == sorted([*(d["kind"] for d in documents()), "ConfigMap"])
@@ -251,7 +292,9 @@ def service_flags() -> set[str]:
 
 
 def flags_of(container: dict[str, Any]) -> dict[str, str]:
-    return dict(arg.split("=", 1) for arg in container["args"] if arg.startswith("--") and "=" in arg)
+    return dict(
+        arg.split("=", 1) for arg in container["args"] if arg.startswith("--") and "=" in arg
+    )
 
 
 def reduction_deployment() -> dict[str, Any]:
@@ -264,7 +307,10 @@ def test_kubernetes_reduction_servers_are_optional_and_match_the_schema() -> Non
     assert "  # - kubernetes/reduction.yaml\n" in (INFRA / "kustomization.yaml").read_text()
     deployment = reduction_deployment()
     kubernetes_validate.validate(deployment, "1.34", strict=True)
-    assert deployment["spec"]["selector"]["matchLabels"] == deployment["spec"]["template"]["metadata"]["labels"]
+    assert (
+        deployment["spec"]["selector"]["matchLabels"]
+        == deployment["spec"]["template"]["metadata"]["labels"]
+    )
     assert pod_of(deployment)["terminationGracePeriodSeconds"] > DEFAULT_GRACE
 
 
@@ -276,17 +322,25 @@ def test_kubernetes_reduction_servers_use_the_job_broker_and_secret_of_the_worke
     for flag in ("--job", "--host", "--secret-file"):
         assert flags_of(server)[flag] == flags_of(node)[flag]
     shared = {"NATS_PASSWORD", "REKNIT_NATS", "POD_IP"}
-    assert [e for e in server["env"] if e["name"] in shared] == [e for e in node["env"] if e["name"] in shared]
-    assert set(re.findall(r"\$\((\w+)\)", " ".join(server["args"]))) <= {e["name"] for e in server["env"]}
+    assert [e for e in server["env"] if e["name"] in shared] == [
+        e for e in node["env"] if e["name"] in shared
+    ]
+    assert set(re.findall(r"\$\((\w+)\)", " ".join(server["args"]))) <= {
+        e["name"] for e in server["env"]
+    }
     assert server["volumeMounts"] == [m for m in node["volumeMounts"] if m["name"] != "checkpoints"]
     assert servers["volumes"] == [v for v in workers["volumes"] if v["name"] != "checkpoints"]
 
 
 def test_kubernetes_reduction_servers_avoid_the_machines_of_workers_and_other_servers() -> None:
     servers, workers = reduction_deployment(), of_kind("Job")["digits"]
-    (rule,) = pod_of(servers)["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    (rule,) = pod_of(servers)["affinity"]["podAntiAffinity"][
+        "requiredDuringSchedulingIgnoredDuringExecution"
+    ]
     (expression,) = rule["labelSelector"]["matchExpressions"]
-    labels = {d["spec"]["template"]["metadata"]["labels"][expression["key"]] for d in (servers, workers)}
+    labels = {
+        d["spec"]["template"]["metadata"]["labels"][expression["key"]] for d in (servers, workers)
+    }
     assert len(labels) == 2, "the disruption budget of the workers must not count the servers"
     assert set(expression["values"]) == labels
 
@@ -298,18 +352,29 @@ def test_compose_reduction_server_is_optional_and_reachable() -> None:
     assert server["command"] == ["service", "reduction"]
     assert float(server["stop_grace_period"].removesuffix("s")) > DEFAULT_GRACE
     required = set(re.findall(r"\$\{(\w+):\?", str(server)))
-    assert required == {"REKNIT_NATS_PASSWORD"}, "Compose would require other variables even without the profile"
+    assert required == {"REKNIT_NATS_PASSWORD"}, (
+        "Compose would require other variables even without the profile"
+    )
 
 
 def test_compose_reduction_server_receives_its_job_broker_and_secret(tmp_path: Path) -> None:
-    values = {"REKNIT_NATS_PASSWORD": "pw", "CONTROL_HOST": "control", "REKNIT_JOB": "digits", "REKNIT_SECRET": "s3"}
+    values = {
+        "REKNIT_NATS_PASSWORD": "pw",
+        "CONTROL_HOST": "control",
+        "REKNIT_JOB": "digits",
+        "REKNIT_SECRET": "s3",
+    }
     env = {
         name: re.sub(r"\$\{(\w+)[^}]*\}", lambda found: values[found[1]], text)
         for name, text in load("compose.yaml")["services"]["reduction"]["environment"].items()
     }
     settings = resolve({}, env, tmp_path)
     endpoint = broker_lookup.given(settings.control.nats)
-    assert (endpoint.url, endpoint.user, endpoint.password) == ("nats://control:4222", "reknit", "pw")
+    assert (endpoint.url, endpoint.user, endpoint.password) == (
+        "nats://control:4222",
+        "reknit",
+        "pw",
+    )
     assert (settings.job.job, settings.control.secret) == ("digits", "s3")
 
 
@@ -319,7 +384,9 @@ def test_slurm_reduction_server_uses_the_broker_of_the_elastic_nodes() -> None:
     (export,) = re.findall(r"^export .*$", file.read_text(), re.MULTILINE)
     assert export.startswith("export REKNIT_NATS=")
     assert export in (INFRA / "slurm" / "elastic.sbatch").read_text().splitlines()
-    (arguments,) = re.findall(r"^srun .* reknit service reduction (.*)$", file.read_text(), re.MULTILINE)
+    (arguments,) = re.findall(
+        r"^srun .* reknit service reduction (.*)$", file.read_text(), re.MULTILINE
+    )
     assert set(re.findall(r"--[\w-]+", arguments)) <= service_flags()
 
 
@@ -331,9 +398,13 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     units = []
     for file in (INFRA / "systemd").iterdir():
         unit = tmp_path / file.name
-        unit.write_text(file.read_text().replace("/opt/reknit/bin/reknit", str(shutil.which("true"))))
+        unit.write_text(
+            file.read_text().replace("/opt/reknit/bin/reknit", str(shutil.which("true")))
+        )
         units.append(str(unit))
-    result = subprocess.run(["systemd-analyze", "verify", *units], check=False, capture_output=True, text=True)
+    result = subprocess.run(
+        ["systemd-analyze", "verify", *units], check=False, capture_output=True, text=True
+    )
     assert result.returncode == 0, result.stderr
     assert not result.stderr.strip()
 
@@ -350,8 +421,20 @@ def test_systemd_units_stop_the_launcher_gracefully() -> None:
 
 def test_dockerfile_copies_all_inputs_of_the_wheel() -> None:
     text = (INFRA / "Dockerfile").read_text()
-    copied = {word for line in re.findall(r"^COPY (?!--from)(.+)$", text, re.MULTILINE) for word in line.split()[:-1]}
-    needed = {"pyproject.toml", "constraints.txt", "README.md", "LICENSE", "src", "services", "worker"}
+    copied = {
+        word
+        for line in re.findall(r"^COPY (?!--from)(.+)$", text, re.MULTILINE)
+        for word in line.split()[:-1]
+    }
+    needed = {
+        "pyproject.toml",
+        "constraints.txt",
+        "README.md",
+        "LICENSE",
+        "src",
+        "services",
+        "worker",
+    }
     assert copied == needed | {"examples"}
     assert all((INFRA.parent / name).exists() for name in copied)
 
@@ -359,7 +442,9 @@ def test_dockerfile_copies_all_inputs_of_the_wheel() -> None:
 # ------------------------------------------------------------------------------------------------------- monitoring
 
 
-@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed (apt install prometheus)")
+@pytest.mark.skipif(
+    not shutil.which("promtool"), reason="promtool is not installed (apt install prometheus)"
+)
 def test_promtool_accepts_the_rules_and_the_configuration() -> None:
     for args in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]):
         subprocess.run(["promtool", *args], cwd=INFRA / "prometheus", check=True)
@@ -370,7 +455,11 @@ def test_grafana_panels_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in panels:
         at = panel["gridPos"]
-        cells = {(x, y) for x in range(at["x"], at["x"] + at["w"]) for y in range(at["y"], at["y"] + at["h"])}
+        cells = {
+            (x, y)
+            for x in range(at["x"], at["x"] + at["w"])
+            for y in range(at["y"], at["y"] + at["h"])
+        }
         assert not cells & taken, panel["title"]
         assert max(x for x, _ in cells) < 24
         taken |= cells

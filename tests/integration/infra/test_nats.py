@@ -28,11 +28,17 @@ def free_port() -> int:
 def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
     port = free_port()
     config = tmp_path / "server.conf"
-    text = CONFIG.read_text().replace("0.0.0.0:4222", f"127.0.0.1:{port}").replace("0.0.0.0:8222", "127.0.0.1:-1")
+    text = (
+        CONFIG.read_text()
+        .replace("0.0.0.0:4222", f"127.0.0.1:{port}")
+        .replace("0.0.0.0:8222", "127.0.0.1:-1")
+    )
     config.write_text(text)
     passwords = {"REKNIT_NATS_PASSWORD": "p-one", "REKNIT_NATS_SYSTEM_PASSWORD": "p-two"}
     env = os.environ | passwords | {"REKNIT_NATS_STORE": str(tmp_path / "store")}
-    checked = subprocess.run([binary(), "-t", "-c", config], check=False, env=env, capture_output=True, text=True)
+    checked = subprocess.run(
+        [binary(), "-t", "-c", config], check=False, env=env, capture_output=True, text=True
+    )
     assert checked.returncode == 0, checked.stderr
     server = subprocess.Popen([binary(), "-c", config], env=env, stderr=subprocess.DEVNULL)
     try:
@@ -59,7 +65,9 @@ async def test_broker_stores_events_and_reports_disconnects(endpoint: Endpoint) 
         assert await bus.disconnects(lambda client, name: disconnected.append((client, name)))
         async with joined(endpoint, "other"):
             pass
-        await until(lambda: any(name == "other" for _, name in disconnected), "the disconnect advisory")
+        await until(
+            lambda: any(name == "other" for _, name in disconnected), "the disconnect advisory"
+        )
 
 
 async def test_broker_rejects_a_wrong_password(endpoint: Endpoint) -> None:

@@ -55,7 +55,9 @@ def test_check_fails_when_directory_cannot_be_created() -> None:
 def test_concurrent_checks_succeed(tmp_path: Path) -> None:
     found: list[str] = []
     threads = [
-        threading.Thread(target=lambda: found.append(checkpoint_dir_fault(tmp_path / "a" / "b", "j")))
+        threading.Thread(
+            target=lambda: found.append(checkpoint_dir_fault(tmp_path / "a" / "b", "j"))
+        )
         for _ in range(16)
     ]
     for thread in threads:
@@ -91,7 +93,17 @@ print(checkpoint_dir_fault(root / "full", "j"))
 
 def test_check_fails_when_file_system_is_read_only_or_full(tmp_path: Path) -> None:
     user = ["--user", "--map-root-user"] if os.geteuid() != 0 else []
-    argv = ["unshare", *user, "--mount", "--propagation", "private", sys.executable, "-c", _OWN_MOUNTS, str(tmp_path)]
+    argv = [
+        "unshare",
+        *user,
+        "--mount",
+        "--propagation",
+        "private",
+        sys.executable,
+        "-c",
+        _OWN_MOUNTS,
+        str(tmp_path),
+    ]
     done = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=60)
     if "SKIP" in done.stdout or "unshare" in done.stderr:
         pytest.skip(f"no mount namespace here: {done.stdout}{done.stderr}")
@@ -105,8 +117,12 @@ def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path:
     assert "/proc/x" in check_shared_checkpoint_dir(spec, "j")
     for interval in ({"checkpoint_every_steps": 5}, {"checkpoint_every_seconds": 5.0}):
         with pytest.raises(UsageError, match="/proc/x"):
-            check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j")  # type: ignore[arg-type]
-    fine = JobSubmitted(run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5)
+            check_shared_checkpoint_dir(
+                JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j"
+            )  # type: ignore[arg-type]
+    fine = JobSubmitted(
+        run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5
+    )
     assert "does not share" in check_shared_checkpoint_dir(fine, "j")
     records = RunRecords.of(fine, "j")
     records.mark(fine.run, has_term=False)

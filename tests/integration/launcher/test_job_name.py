@@ -28,7 +28,9 @@ def batch_job(monkeypatch: pytest.MonkeyPatch) -> None:
 def namer(home: Path, *args: str, **flags: str) -> JobNamer:
     settings = resolve(flags, {}, home)
     script = Script(Path("/train.py"), "", args, "train.py")
-    return JobNamer(settings, interpret(settings, unique_id="id"), script, Home(home), contextlib.ExitStack())
+    return JobNamer(
+        settings, interpret(settings, unique_id="id"), script, Home(home), contextlib.ExitStack()
+    )
 
 
 @pytest.mark.parametrize("scheme", ["", "memory:/"])
@@ -36,7 +38,9 @@ def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     flags = {"nnodes": "2", "checkpoint_dir": f"{scheme}{tmp_path}/saved"}
-    first, second = (namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab")
+    first, second = (
+        namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab"
+    )
     name = first.choose()
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).choose() != name
@@ -54,18 +58,26 @@ def test_resume_reports_changed_variables_but_not_changed_endpoints(
     assert "differs in SEED;" in capfd.readouterr().err
 
 
-def test_further_claims_reveal_nothing_more_about_a_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_further_claims_reveal_nothing_more_about_a_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PASSWORD", "hunter2")
     for job_id in "12":
         monkeypatch.setenv("SLURM_JOB_ID", job_id)
         namer(tmp_path).choose()
-    first, second = (json.loads(path.read_bytes())["invocation"]["variables"] for path in tmp_path.rglob("1.json"))
+    first, second = (
+        json.loads(path.read_bytes())["invocation"]["variables"]
+        for path in tmp_path.rglob("1.json")
+    )
     assert first["PASSWORD"] == second["PASSWORD"]
 
 
 def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
     with ThreadPoolExecutor(4) as pool:
-        assert len(set(pool.map(JobNamer.choose, [namer(tmp_path, node=node) for node in "abcd"]))) == 4
+        assert (
+            len(set(pool.map(JobNamer.choose, [namer(tmp_path, node=node) for node in "abcd"])))
+            == 4
+        )
 
 
 def test_unfinished_run_is_reported_until_it_completes(

@@ -24,18 +24,30 @@ def event(kind: str, *machines: str) -> str:
     ("url", "response", "expected"),
     [
         (AWS, TERMINATION, "AWS will reclaim this instance at 12:03 UTC"),
-        (AWS, TERMINATION.replace("terminate", "hibernate"), "AWS will hibernate this instance at 12:03 UTC"),
+        (
+            AWS,
+            TERMINATION.replace("terminate", "hibernate"),
+            "AWS will hibernate this instance at 12:03 UTC",
+        ),
         (PREEMPTED, "FALSE\n", ""),
         (PREEMPTED, "TRUE\n", "Google Cloud will preempt this instance"),
         (MAINTENANCE, "NONE", ""),
         (MAINTENANCE, "MIGRATE_ON_HOST_MAINTENANCE", ""),
-        (MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE", "Google Cloud will stop this instance for maintenance"),
+        (
+            MAINTENANCE,
+            "TERMINATE_ON_HOST_MAINTENANCE",
+            "Google Cloud will stop this instance for maintenance",
+        ),
         (AZURE, '{"DocumentIncarnation": 1, "Events": []}', ""),
         (AZURE, event("Preempt", "set_3"), "Azure will preempt this machine at 12:03 UTC"),
         (AZURE, event("Preempt", "set_1", "set_2"), ""),
         (AZURE, event("Freeze", "set_3"), ""),
         ("http://10.0.0.1/x", " false\n", ""),
-        ("http://10.0.0.1/x", "at noon\nor later", "preemption notice from http://10.0.0.1/x: at noon"),
+        (
+            "http://10.0.0.1/x",
+            "at noon\nor later",
+            "preemption notice from http://10.0.0.1/x: at noon",
+        ),
     ],
 )
 def test_notice_parses_each_provider_format(url: str, response: str, expected: str) -> None:
@@ -55,7 +67,9 @@ async def test_requests_follow_each_provider_protocol(
     warnings: list[str] = []
 
     async def poll_notice(path: str, file: str = "") -> str:
-        return await PreemptionWatcher(file, service.url + path, lambda text, _: warnings.append(text)).poll()
+        return await PreemptionWatcher(
+            file, service.url + path, lambda text, _: warnings.append(text)
+        ).poll()
 
     aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
     azure = "/metadata/scheduledevents?api-version=2020-07-01"
@@ -64,8 +78,14 @@ async def test_requests_follow_each_provider_protocol(
     service.instance_action, service.preempted, service.plain = TERMINATION, "TRUE", "soon"
     service.events = [{"EventType": "Preempt", "Resources": ["set_3"], "NotBefore": ""}]
     notices = [await poll_notice(path) for path in (aws, google, azure, "/plain")]
-    assert notices[:2] == ["AWS will reclaim this instance at 12:03 UTC", "Google Cloud will preempt this instance"]
-    assert notices[2:] == ["Azure will preempt this machine", f"preemption notice from {service.url}/plain: soon"]
+    assert notices[:2] == [
+        "AWS will reclaim this instance at 12:03 UTC",
+        "Google Cloud will preempt this instance",
+    ]
+    assert notices[2:] == [
+        "Azure will preempt this machine",
+        f"preemption notice from {service.url}/plain: soon",
+    ]
     (tmp_path / "notice").write_text("scheduled maintenance\n")
     assert await poll_notice("/plain", str(tmp_path / "notice")) == "scheduled maintenance"
 

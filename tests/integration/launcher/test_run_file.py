@@ -19,7 +19,9 @@ from reknit.launcher.user_script import find
 def test_launcher_only_warns_when_run_file_cannot_be_written(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The launcher writes the file whenever it restarts the agent, so a full disk would make the node leave."""
+    """The launcher writes the file whenever it restarts the agent, so a full disk would make the
+    node leave.
+    """
     (tmp_path / "train.py").touch()
     settings = resolve({}, {}, tmp_path)
     directory = Home.at(str(tmp_path / "home")).job("job")

@@ -42,7 +42,12 @@ async def running(order: LaunchSpec) -> AsyncIterator[JobSubmitted]:
     """Hold the first term of the job, as a launcher with another broker does."""
     spec = msgspec.structs.replace(order.spec, term=1)
     lease = term_lease.TermLease(
-        order, "a", "theirs", observe=lambda: (spec, "log", "running"), on_superseded=bool, notify=print
+        order,
+        "a",
+        "theirs",
+        observe=lambda: (spec, "log", "running"),
+        on_superseded=bool,
+        notify=print,
     )
     try:
         await until(lambda: RunRecords.of(spec, "job").latest())
@@ -74,12 +79,16 @@ async def test_unnamed_command_is_refused_when_a_disconnected_run_renews_its_lea
         await bus.publish("job", AgentJoined(node="a", run=spec.run, host="a", pid=1, nproc=1))
         await bus.publish("job", AgentLeft(node="a"))
         with contextlib.ExitStack() as claims, contextlib.closing(Screen()) as screen:
-            second = submission.Submission(bus, order, directory, claims, screen, broker="ours", hosts_broker=False)
+            second = submission.Submission(
+                bus, order, directory, claims, screen, broker="ours", hosts_broker=False
+            )
             with pytest.raises(UsageError, match="already running on a"):
                 await asyncio.wait_for(second.enter(), TIMEOUT)
 
 
-async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_replies(endpoint: Endpoint) -> None:
+async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_replies(
+    endpoint: Endpoint,
+) -> None:
     """Otherwise a node would join a run that another node has just replaced."""
 
     async def reply(_request: bytes) -> bytes:
@@ -88,5 +97,7 @@ async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_repl
     async with joined(endpoint) as bus:
         await bus.serve(run_service("job"), ACTIVE_RUN, reply)
         for run, is_live in (("old", False), ("new", True)):
-            run_state = RunState(JobSubmitted(run=run, script="train.py"), parts={"a": Participation(1)})
+            run_state = RunState(
+                JobSubmitted(run=run, script="train.py"), parts={"a": Participation(1)}
+            )
             assert await has_live_launcher(bus, "job", "a", run_state) == is_live

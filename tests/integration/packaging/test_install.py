@@ -1,4 +1,6 @@
-"""``make setup`` finds a suitable Python, and the pinned versions are installable on all supported platforms."""
+"""``make setup`` finds a suitable Python, and the pinned versions are installable on all supported
+platforms.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,11 @@ from packaging.utils import canonicalize_name, parse_wheel_filename
 ROOT = Path(__file__).resolve().parents[3]
 PYTHONS = [(3, 11), (3, 12), (3, 13), (3, 14)]
 MACHINES = ["x86_64", "aarch64"]
-PINS = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().splitlines() if line[:1] not in {"", "#"}]
+PINS = [
+    Requirement(line)
+    for line in (ROOT / "constraints.txt").read_text().splitlines()
+    if line[:1] not in {"", "#"}
+]
 
 
 # ------------------------------------------------------------------------------------------------------------- pins
@@ -32,7 +38,11 @@ PINS = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().spl
 
 def pip(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
     """Run pip with its default configuration."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("PIP_") or name == "PIP_CERT"}
+    clean = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("PIP_") or name == "PIP_CERT"
+    }
     command = [sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check", *args]
     return subprocess.run(command, env=clean | env, capture_output=True, text=True, check=False)
 
@@ -40,9 +50,14 @@ def pip(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
 @functools.cache
 def tags(python: tuple[int, int], machine: str) -> set[Tag]:
     """Return the wheel tags that a recent Linux supports with this Python."""
-    platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(28, 4, -1)] + [f"manylinux2014_{machine}"]
+    platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(28, 4, -1)] + [
+        f"manylinux2014_{machine}"
+    ]
     interpreter = "cp{}{}".format(*python)
-    return {*cpython_tags(python, platforms=platforms), *compatible_tags(python, interpreter, platforms)}
+    return {
+        *cpython_tags(python, platforms=platforms),
+        *compatible_tags(python, interpreter, platforms),
+    }
 
 
 def fits(file: dict[str, Any], pin: Requirement, python: tuple[int, int], machine: str) -> bool:
@@ -50,7 +65,11 @@ def fits(file: dict[str, Any], pin: Requirement, python: tuple[int, int], machin
         return False
     _, version, _, offered = parse_wheel_filename(file["filename"])
     needs = SpecifierSet(file["requires-python"] or "")
-    return version in pin.specifier and "{}.{}.9".format(*python) in needs and bool(offered & tags(python, machine))
+    return (
+        version in pin.specifier
+        and "{}.{}.9".format(*python) in needs
+        and bool(offered & tags(python, machine))
+    )
 
 
 @pytest.mark.slow
@@ -59,12 +78,17 @@ def test_index_has_a_wheel_of_every_pin_for_every_python() -> None:
     index = re.search(r"default\s+(https://[^)\s]+)", pip("install", "--help").stdout)
     assert index, "pip's help no longer names the default index"
     kind = {"Accept": "application/vnd.pypi.simple.v1+json"}
-    with httpx.Client(headers=kind, follow_redirects=True, timeout=20) as client, ThreadPoolExecutor(4) as pool:
+    with (
+        httpx.Client(headers=kind, follow_redirects=True, timeout=20) as client,
+        ThreadPoolExecutor(4) as pool,
+    ):
 
         def page(pin: Requirement) -> list[dict[str, Any]]:
             result = client.get(f"{index[1]}/{canonicalize_name(pin.name)}/").raise_for_status()
             return [
-                file for file in result.json()["files"] if f"-{pin.specifier}".replace("==", "") in file["filename"]
+                file
+                for file in result.json()["files"]
+                if f"-{pin.specifier}".replace("==", "") in file["filename"]
             ]
 
         try:
@@ -89,11 +113,17 @@ def test_torch_pin_accepts_the_default_build_and_prefers_the_cpu_build(tmp_path:
     for version in (ordinary, f"{ordinary}+cpu"):  # pip first sees one wheel, then both.
         info = f"torch-{version}.dist-info"
         with zipfile.ZipFile(tmp_path / f"torch-{version}-py3-none-any.whl", "w") as wheel:
-            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n")
-            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(
+                f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\n"
+            )
+            wheel.writestr(
+                f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+            )
             wheel.writestr(f"{info}/RECORD", "")
         directory = ["--no-index", "--find-links", str(tmp_path), "--ignore-installed"]
-        result = pip("install", "--dry-run", *directory, "-c", str(ROOT / "constraints.txt"), "torch>=2.9")
+        result = pip(
+            "install", "--dry-run", *directory, "-c", str(ROOT / "constraints.txt"), "torch>=2.9"
+        )
         assert f"Would install torch-{version}\n" in result.stdout, result.stderr
 
 
@@ -118,9 +148,19 @@ def put(clone: Path, name: str, text: str) -> None:
 
 
 def setup(clone: Path) -> subprocess.CompletedProcess[str]:
-    env = {"PATH": str(clone / "bin"), "HOME": str(clone), "PIP_NO_INDEX": "1", "PIP_CONFIG_FILE": os.devnull}
+    env = {
+        "PATH": str(clone / "bin"),
+        "HOME": str(clone),
+        "PIP_NO_INDEX": "1",
+        "PIP_CONFIG_FILE": os.devnull,
+    }
     return subprocess.run(
-        [str(shutil.which("make")), "setup"], cwd=clone, env=env, capture_output=True, text=True, check=False
+        [str(shutil.which("make")), "setup"],
+        cwd=clone,
+        env=env,
+        capture_output=True,
+        text=True,
+        check=False,
     )
 
 
@@ -129,7 +169,9 @@ HERE = "{}.{}".format(*sys.version_info)
 
 def test_setup_names_the_missing_venv_package(clone: Path) -> None:
     (clone / "hidden").mkdir()
-    (clone / "hidden" / "ensurepip.py").write_text("raise ModuleNotFoundError('as Debian without python3-venv')\n")
+    (clone / "hidden" / "ensurepip.py").write_text(
+        "raise ModuleNotFoundError('as Debian without python3-venv')\n"
+    )
     put(clone, "python3", f'PYTHONPATH={clone}/hidden exec {sys.executable} "$@"')
     run = setup(clone)
     assert run.returncode

@@ -1,4 +1,6 @@
-"""Tests that the two symlinks form one package, which files next to a user's script cannot shadow."""
+"""Tests that the two symlinks form one package, which files next to a user's script cannot
+shadow.
+"""
 
 import subprocess
 import sys
@@ -9,7 +11,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 
 
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="an sdist holds files in place of the links")
+@pytest.mark.skipif(
+    not (ROOT / ".git").exists(), reason="an sdist holds files in place of the links"
+)
 @pytest.mark.parametrize("name", ["services", "worker"])
 def test_link_is_committed_as_a_relative_link(name: str) -> None:
     link = ROOT / "src" / "reknit" / name
@@ -21,7 +25,9 @@ def test_link_is_committed_as_a_relative_link(name: str) -> None:
 
 @pytest.fixture
 def script(tmp_path: Path) -> Path:
-    """A training script next to modules and packages that have the same names as reknit's subpackages."""
+    """A training script next to modules and packages that have the same names as reknit's
+    subpackages.
+    """
     trap = 'raise RuntimeError(f"the user\'s {__name__} was imported")\n'
     for name in ("worker", "runtime", "cli"):
         (tmp_path / f"{name}.py").write_text(trap)
@@ -30,7 +36,8 @@ def script(tmp_path: Path) -> Path:
         (tmp_path / directory / "__init__.py").write_text(trap)
     train = tmp_path / "train.py"
     train.write_text(
-        "import importlib, sys\nfor name in sys.argv[1:]:\n    print(importlib.import_module(name).__file__)\n"
+        "import importlib, sys\nfor name in sys.argv[1:]:\n    "
+        "print(importlib.import_module(name).__file__)\n"
     )
     return train
 
@@ -40,7 +47,13 @@ def test_files_next_to_script_do_not_shadow_reknit(script: Path, launch: str) ->
     names = ["reknit._utils", "reknit.worker", "reknit.worker.ring", "reknit.services.membership"]
     how = [str(script)] if launch == "as a script" else ["-m", script.stem]
 
-    run = subprocess.run([sys.executable, *how, *names], cwd=script.parent, capture_output=True, text=True, check=False)
+    run = subprocess.run(
+        [sys.executable, *how, *names],
+        cwd=script.parent,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
     assert run.returncode == 0, run.stderr
     assert len(run.stdout.splitlines()) == len(names)

@@ -1,4 +1,6 @@
-"""The wheel, built from the sdist as an installer would, contains the whole package and nothing else."""
+"""The wheel, built from the sdist as an installer would, contains the whole package and nothing
+else.
+"""
 
 import os
 import subprocess
@@ -41,8 +43,15 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
 
 
 def modules(*directories: str) -> set[str]:
-    """Return the Python files in these directories, relative to the root. Symbolic links are not followed."""
-    return {str(file.relative_to(ROOT)) for directory in directories for file in (ROOT / directory).rglob("*.py")}
+    """Return the Python files in these directories, relative to the root.
+
+    Symbolic links are not followed.
+    """
+    return {
+        str(file.relative_to(ROOT))
+        for directory in directories
+        for file in (ROOT / directory).rglob("*.py")
+    }
 
 
 @pytest.mark.slow
@@ -55,15 +64,24 @@ def test_wheel_contains_every_module(built: Built) -> None:
     assert wanted <= names
     assert "reknit/py.typed" in names
     page = ROOT / "services" / "monitor" / "dashboard" / "static"
-    assert {f"reknit/{file.relative_to(ROOT)}" for file in page.rglob("*") if file.is_file()} <= names
+    assert {
+        f"reknit/{file.relative_to(ROOT)}" for file in page.rglob("*") if file.is_file()
+    } <= names
 
 
 def test_wheel_contains_regular_files_and_one_top_level_package(built: Built) -> None:
     wheel = zipfile.ZipFile(built.wheel)
-    links = [info.filename for info in wheel.infolist() if (info.external_attr >> 16) & 0o170000 == 0o120000]
+    links = [
+        info.filename
+        for info in wheel.infolist()
+        if (info.external_attr >> 16) & 0o170000 == 0o120000
+    ]
 
     assert links == []
-    assert {name.split("/")[0] for name in wheel.namelist()} == {"reknit", f"reknit-{VERSION}.dist-info"}
+    assert {name.split("/")[0] for name in wheel.namelist()} == {
+        "reknit",
+        f"reknit-{VERSION}.dist-info",
+    }
     assert wheel.read("reknit/worker/__init__.py") == (ROOT / "worker" / "__init__.py").read_bytes()
 
 
@@ -83,13 +101,23 @@ def test_sdist_contains_sources_and_tests(built: Built) -> None:
         names = {name.partition("/")[2] for name in archive.getnames()}
 
     assert modules("services", "worker", "tests") <= names
-    assert {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "Makefile", "constraints.txt"} <= names
+    assert {
+        "pyproject.toml",
+        "README.md",
+        "LICENSE",
+        "CHANGELOG.md",
+        "Makefile",
+        "constraints.txt",
+    } <= names
 
 
 def test_installed_wheel_imports_without_the_source_tree(built: Built, tmp_path: Path) -> None:
     site = tmp_path / "site"
     zipfile.ZipFile(built.wheel).extractall(site)
-    code = "import reknit.services.monitor as s, reknit.worker.ring as w; print(s.__file__, w.__file__)"
+    code = (
+        "import reknit.services.monitor as s, reknit.worker.ring as w; print(s.__file__, "
+        "w.__file__)"
+    )
 
     run = subprocess.run(
         [sys.executable, "-c", code],
@@ -107,4 +135,6 @@ def test_installed_wheel_imports_without_the_source_tree(built: Built, tmp_path:
 def test_declared_build_requirements_are_enough(built: Built, tmp_path: Path) -> None:
     isolated = build(tmp_path)
 
-    assert sorted(zipfile.ZipFile(isolated.wheel).namelist()) == sorted(zipfile.ZipFile(built.wheel).namelist())
+    assert sorted(zipfile.ZipFile(isolated.wheel).namelist()) == sorted(
+        zipfile.ZipFile(built.wheel).namelist()
+    )

@@ -1,4 +1,6 @@
-"""Tests broker permissions against a real server, checking both forbidden and allowed operations."""
+"""Tests broker permissions against a real server, checking both forbidden and allowed
+operations.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,13 @@ from support.keys import JOB, OTHER, Keys, connected
 from support.proxy import Proxy
 
 KINDS = Event.__subclasses__()
-USERS = [("any", "worker"), ("node", "worker"), ("any", "agent"), ("node", "agent"), ("reader", "reader")]
+USERS = [
+    ("any", "worker"),
+    ("node", "worker"),
+    ("any", "agent"),
+    ("node", "agent"),
+    ("reader", "reader"),
+]
 DECISIONS = {
     "job.submitted",
     "job.finished",
@@ -59,17 +67,24 @@ def user(broker: Broker, key: str, role: str, job: str = JOB) -> Endpoint:
 async def may_publish(connection: Connection, subject: str) -> bool:
     with connection._inbox.pending_request(subject) as (_, reply):
         await connection.publish(subject)
-        await connection.round_trip(30)  # A permission error arrives before the round trip completes.
+        # A permission error arrives before the round trip completes.
+        await connection.round_trip(30)
         return not reply.done()
 
 
 @pytest.mark.parametrize(("key", "role"), USERS)
 async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str) -> None:
     async with joined(broker.endpoint), connected(user(broker, keys[key], role)) as client:
-        allowed = {kind_of(kind) for kind in KINDS if await may_publish(client, subject_of(JOB, kind))}
+        allowed = {
+            kind_of(kind) for kind in KINDS if await may_publish(client, subject_of(JOB, kind))
+        }
         # Workers commit checkpoints. In restart mode, their agent publishes the event.
         assert allowed & DECISIONS == ({"checkpoint.committed"} if role != "reader" else set())
-        assert bool(allowed) == (role != "reader") == await may_publish(client, f"reknit.{JOB}.heartbeat.me")
+        assert (
+            bool(allowed)
+            == (role != "reader")
+            == await may_publish(client, f"reknit.{JOB}.heartbeat.me")
+        )
         for kind in ("job.requested", "job.stop", "job.end", "worker.exited", "node.left"):
             assert (kind in allowed) == (role == "agent"), kind
         assert ("shards.committed" in allowed) == (role == "worker")
@@ -79,8 +94,14 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
                 f"$JS.API.STREAM.{operation}.REKNIT"
                 for operation in ("DELETE", "PURGE", "UPDATE", "MSG.GET", "MSG.DELETE", "SNAPSHOT")
             ),
-            *(f"$JS.API.CONSUMER.CREATE.REKNIT.c{rest}" for rest in ("", ".>", ".reknit.*.>", f".reknit.{OTHER}.>")),
-            *(f"$JS.API.{operation}.REKNIT" for operation in ("DIRECT.GET", "CONSUMER.LIST", "CONSUMER.NAMES")),
+            *(
+                f"$JS.API.CONSUMER.CREATE.REKNIT.c{rest}"
+                for rest in ("", ".>", ".reknit.*.>", f".reknit.{OTHER}.>")
+            ),
+            *(
+                f"$JS.API.{operation}.REKNIT"
+                for operation in ("DIRECT.GET", "CONSUMER.LIST", "CONSUMER.NAMES")
+            ),
             "$JS.API.STREAM.CREATE.MIRROR",
             "$JS.API.CONSUMER.MSG.NEXT.REKNIT.c",
             f"reknit.{JOB}.heartbeat.another",
@@ -92,14 +113,30 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
         ):
             assert not await may_publish(client, subject), subject
         await client.subscribe(f"live.reknit.{JOB}.>", print)
-        theirs = (f"live.reknit.{OTHER}.>", f"reknit.{OTHER}.>", f"reknit-svc.run-{OTHER}.*", "reknit-svc.monitor.ping")
-        for subject in (*theirs, ">", "live.>", "live.*.*.>", "_INBOX.>", "_INBOX.*.>", "$JS.>", "$SYS.>"):
+        theirs = (
+            f"live.reknit.{OTHER}.>",
+            f"reknit.{OTHER}.>",
+            f"reknit-svc.run-{OTHER}.*",
+            "reknit-svc.monitor.ping",
+        )
+        for subject in (
+            *theirs,
+            ">",
+            "live.>",
+            "live.*.*.>",
+            "_INBOX.>",
+            "_INBOX.*.>",
+            "$JS.>",
+            "$SYS.>",
+        ):
             with pytest.raises(Forbidden):
                 await client.subscribe(subject, print)
 
 
 def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
-    """An event type that is missing from the permissions would be dropped, but only in secured clusters."""
+    """An event type that is missing from the permissions would be dropped, but only in secured
+    clusters.
+    """
     root = Path(__file__).parents[3]
     for file in (
         *root.glob("worker/**/*.py"),
@@ -107,12 +144,22 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
         *root.glob("src/reknit/launcher/**/*.py"),
     ):
         # The ranks of `reknit.State` hand their events to the agent, which publishes them.
-        role = "agent" if {"agent", "cli", "launcher", "state"} & set(file.relative_to(root).parts) else "worker"
-        role = "worker" if file.name == "writer.py" else role  # Ring workers publish the reports of their writers.
+        role = (
+            "agent"
+            if {"agent", "cli", "launcher", "state"} & set(file.relative_to(root).parts)
+            else "worker"
+        )
+        # Ring workers publish the reports of their writers.
+        role = "worker" if file.name == "writer.py" else role
         text = file.read_text()
         for node in ast.walk(ast.parse(text if "reknit.events" in text else "")):
-            kind = getattr(events, getattr(node.func, "id", ""), None) if isinstance(node, ast.Call) else None
-            if kind in KINDS and kind not in (events.WorldChanged, events.JobSubmitted):  # These are only local values.
+            kind = (
+                getattr(events, getattr(node.func, "id", ""), None)
+                if isinstance(node, ast.Call)
+                else None
+            )
+            # These are only local values.
+            if kind in KINDS and kind not in (events.WorldChanged, events.JobSubmitted):
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file
 
 
@@ -122,18 +169,28 @@ async def test_client_cannot_escalate_beyond_its_credentials(broker, keys, monke
         async with connected(user(broker, keys["node"], "agent", job)) as client:
             assert not await may_publish(client, f"reknit.{OTHER}.job.stop")
     issue = NKey.issue
-    monkeypatch.setattr(NKey, "issue", lambda *args, **claims: issue(*args, **claims, pub={"allow": [">"]}))
+    monkeypatch.setattr(
+        NKey, "issue", lambda *args, **claims: issue(*args, **claims, pub={"allow": [">"]})
+    )
     with pytest.raises(Unauthorized):
         async with connected(user(broker, keys["node"], "agent")):
             pass
 
 
-async def test_consumer_cannot_read_other_jobs_or_republish_events(broker: Broker, keys: Keys) -> None:
+async def test_consumer_cannot_read_other_jobs_or_republish_events(
+    broker: Broker, keys: Keys
+) -> None:
     own = f"reknit.{JOB}.>"
-    async with joined(broker.endpoint) as bus, connected(user(broker, keys["reader"], "reader")) as client:
+    async with (
+        joined(broker.endpoint) as bus,
+        connected(user(broker, keys["reader"], "reader")) as client,
+    ):
 
         async def create(**config: object) -> None:
-            body = {"stream_name": bus.event_log_id, "config": {"name": "c", "ack_policy": "none", **config}}
+            body = {
+                "stream_name": bus.event_log_id,
+                "config": {"name": "c", "ack_policy": "none", **config},
+            }
             await call(client, f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}", body, timeout=30)
 
         for config in (
@@ -148,7 +205,9 @@ async def test_consumer_cannot_read_other_jobs_or_republish_events(broker: Broke
         await create(filter_subject=own)
 
 
-async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: Broker, keys: Keys) -> None:
+async def test_client_cannot_publish_through_reply_subjects_or_headers(
+    broker: Broker, keys: Keys
+) -> None:
     """NATS checks permissions on a message's subject, but not on its reply subject or headers."""
     received, payloads, heartbeat_senders = [], [], []
 
@@ -156,22 +215,35 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(broker: B
         payloads.append(payload)
         return b"{}"
 
-    async with joined(broker.endpoint) as bus, connected(user(broker, keys["node"], "agent")) as client:
+    async with (
+        joined(broker.endpoint) as bus,
+        connected(user(broker, keys["node"], "agent")) as client,
+    ):
         await bus.serve("monitor", "ping", handler)
         await bus.follow(received.append)
-        await bus.subscribe_heartbeats(lambda _, heartbeat: heartbeat_senders.append(heartbeat.worker))
+        await bus.subscribe_heartbeats(
+            lambda _, heartbeat: heartbeat_senders.append(heartbeat.worker)
+        )
         await bus.publish(OTHER, numbered(1))
-        await client.publish("reknit-svc.monitor.ping", b"purge", reply=f"$JS.API.STREAM.DELETE.{bus.event_log_id}")
+        await client.publish(
+            "reknit-svc.monitor.ping", b"purge", reply=f"$JS.API.STREAM.DELETE.{bus.event_log_id}"
+        )
         await client.request("reknit-svc.monitor.ping", b"plain", timeout=30)
         assert payloads == [b"plain"]
 
         for name in ("another", "me"):
-            heartbeat = WorkerHeartbeat(worker=name, incarnation=1, generation=1, step=1, committed=1)
+            heartbeat = WorkerHeartbeat(
+                worker=name, incarnation=1, generation=1, step=1, committed=1
+            )
             await client.publish(f"reknit.{JOB}.heartbeat.me", msgpack_codec.encode(heartbeat))
         await until(lambda: "me" in heartbeat_senders)
         assert heartbeat_senders == ["me"]
 
-        theirs, own, live = f"reknit.{OTHER}.job.scaled", f"reknit.{JOB}.node.left", f"live.reknit.{JOB}.job.stop"
+        theirs, own, live = (
+            f"reknit.{OTHER}.job.scaled",
+            f"reknit.{JOB}.node.left",
+            f"live.reknit.{JOB}.job.stop",
+        )
         await client.publish("$JS.API.STREAM.INFO.REKNIT", reply=theirs)
         await until(lambda: bus.unreadable[theirs])
         assert (await bus.last(OTHER, JobScaled)).event == numbered(1)
@@ -198,12 +270,20 @@ async def test_node_reads_an_abridged_log_that_only_a_service_can_purge(
     monkeypatch.setattr("reknit.bus.backlog.RECENT", 1)
     checkpoints = [CheckpointCommitted("c", step, "path", 1, 1.0) for step in range(3)]
     records = [StepsCommitted("r", step, step, 1, (), 1) for step in range(3)]
-    async with joined(broker.endpoint) as bus, joined(user(broker, keys["node"], "agent")) as client:
+    async with (
+        joined(broker.endpoint) as bus,
+        joined(user(broker, keys["node"], "agent")) as client,
+    ):
         for event in (numbered(1), *checkpoints, *records, numbered(2)):
             last = await bus.publish(JOB, event)
         received = []
         await client.follow(received.append, job=JOB, abridged=True)
-        assert [one.event for one in received] == [numbered(1), checkpoints[-1], records[-1], numbered(2)]
+        assert [one.event for one in received] == [
+            numbered(1),
+            checkpoints[-1],
+            records[-1],
+            numbered(2),
+        ]
         with pytest.raises(Unauthorized):
             await client.delete_events(JOB, last, client.event_log_id)
         await bus.delete_events(JOB, last, bus.event_log_id)
@@ -212,23 +292,36 @@ async def test_node_reads_an_abridged_log_that_only_a_service_can_purge(
 
 
 async def test_node_and_service_read_same_event_log(broker: Broker, keys: Keys) -> None:
-    async with joined(broker.endpoint) as bus, joined(user(broker, keys["node"], "agent")) as client:
+    async with (
+        joined(broker.endpoint) as bus,
+        joined(user(broker, keys["node"], "agent")) as client,
+    ):
         assert await client.last(JOB, JobScaled) is None
         first = await client.publish(JOB, numbered(1), id="a", expect_last=0)
         for _ in range(12):  # Exceed the broker's flow control window.
             await bus._connection.request(f"reknit.{JOB}.ring.broken", bytes(1 << 20), timeout=30)
         for job in (JOB, OTHER):
-            for event in (numbered(2), WorkerLeaving(worker="w", incarnation=1), JobStopRequested()):
+            for event in (
+                numbered(2),
+                WorkerLeaving(worker="w", incarnation=1),
+                JobStopRequested(),
+            ):
                 await bus.publish(job, event)
         for areas in (None, ["job"], ["node", "worker"], ["job", "results"]):
-            assert await client.backlog(job=JOB, areas=areas) == await bus.backlog(job=JOB, areas=areas) != []
+            assert (
+                await client.backlog(job=JOB, areas=areas)
+                == await bus.backlog(job=JOB, areas=areas)
+                != []
+            )
         assert (await client.last(JOB, JobScaled)).event == numbered(2)
         assert await client.publish(JOB, numbered(1), id="a", expect_last=0) == first
         with pytest.raises(StaleWorld):
             await client.publish(JOB, numbered(3), expect_last=first)
 
 
-async def test_node_finds_the_log_that_a_new_service_has_created(broker: Broker, keys: Keys) -> None:
+async def test_node_finds_the_log_that_a_new_service_has_created(
+    broker: Broker, keys: Keys
+) -> None:
     async with joined(broker.endpoint):
         pass
     async with joined(user(broker, keys["node"], "agent")) as client:
@@ -242,8 +335,13 @@ async def test_node_finds_the_log_that_a_new_service_has_created(broker: Broker,
             assert await client.publish(JOB, numbered(2)) == before
 
 
-async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(broker: Broker, keys: Keys) -> None:
-    async with joined(broker.endpoint) as service, joined(user(broker, keys["node"], "agent")) as client:
+async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(
+    broker: Broker, keys: Keys
+) -> None:
+    async with (
+        joined(broker.endpoint) as service,
+        joined(user(broker, keys["node"], "agent")) as client,
+    ):
         client._event_log.note(await service.publish(JOB, numbered(0)) + 1)
         for number in (1, 2):
             with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
@@ -251,7 +349,9 @@ async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(broker: B
             await service.publish(JOB, numbered(number))
 
 
-async def test_event_log_survives_enabling_and_disabling_security(keys: Keys, tmp_path: Path) -> None:
+async def test_event_log_survives_enabling_and_disabling_security(
+    keys: Keys, tmp_path: Path
+) -> None:
     for number, secure in enumerate((None, keys.directory, None), 1):
         broker = Broker(tmp_path / "store", secure=secure, die_with_parent=True)
         try:
@@ -262,7 +362,9 @@ async def test_event_log_survives_enabling_and_disabling_security(keys: Keys, tm
             broker.stop()
 
 
-async def test_key_rotation_disconnects_client_until_it_has_new_credentials(broker, keys, tmp_path) -> None:
+async def test_key_rotation_disconnects_client_until_it_has_new_credentials(
+    broker, keys, tmp_path
+) -> None:
     copy = shutil.copy(keys["node"], tmp_path / "copy.json")
     async with joined(broker.endpoint), joined(user(broker, str(copy), "agent")) as late:
         with authority.editing(keys.directory) as changed:
@@ -277,7 +379,9 @@ async def test_key_rotation_disconnects_client_until_it_has_new_credentials(brok
 
 
 @pytest.mark.slow
-async def test_client_disconnects_from_unresponsive_broker_without_tls_shutdown(broker: Broker, keys: Keys) -> None:
+async def test_client_disconnects_from_unresponsive_broker_without_tls_shutdown(
+    broker: Broker, keys: Keys
+) -> None:
     async with (
         Proxy(broker._port) as proxy,
         connected(Endpoint(url=f"nats://127.0.0.1:{proxy.port}", key=keys["any"])) as client,
@@ -289,15 +393,24 @@ async def test_client_disconnects_from_unresponsive_broker_without_tls_shutdown(
 
 
 @pytest.mark.slow
-async def test_documented_setup_works_on_external_three_server_cluster(keys: Keys, tmp_path: Path, monkeypatch) -> None:
+async def test_documented_setup_works_on_external_three_server_cluster(
+    keys: Keys, tmp_path: Path, monkeypatch
+) -> None:
     shutil.copytree(keys.directory / "broker", tmp_path, dirs_exist_ok=True)
-    text = re.sub(r"(?s)\naccounts \{.*system_account: SYS", "\ninclude security.conf", clusters.CONFIG.read_text())
+    text = re.sub(
+        r"(?s)\naccounts \{.*system_account: SYS",
+        "\ninclude security.conf",
+        clusters.CONFIG.read_text(),
+    )
     (tmp_path / "all.conf").write_text(text)
     monkeypatch.setattr(clusters, "CONFIG", tmp_path / "all.conf")
     monkeypatch.chdir(tmp_path)
     with clusters.Cluster(tmp_path) as cluster:
         service = Endpoint(url=cluster.endpoint.url, key=keys["control"], replicas=3)
-        async with joined(service, timeout=60), joined(user(cluster, keys["node"], "agent"), timeout=60) as client:
+        async with (
+            joined(service, timeout=60),
+            joined(user(cluster, keys["node"], "agent"), timeout=60) as client,
+        ):
             received = []
             await client.follow(received.append, job=JOB, areas=["job", "world"])
             await client.publish(JOB, numbered(1), deadline=60)

@@ -46,21 +46,38 @@ def linked(
             closed(socket.create_connection(split(server.address)))
         tap, hello = closed(Tap(server.address)), Hello(JOB, "ring", 1, "a", 1, "b")
         left = closed(
-            connect_next(tap.address, hello, "s", lambda: None, lambda: False, share_memory=share_memory, tls=a)
+            connect_next(
+                tap.address,
+                hello,
+                "s",
+                lambda: None,
+                lambda: False,
+                share_memory=share_memory,
+                tls=a,
+            )
         )
         yield (
             left,
-            closed(accept_previous(server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False)),
+            closed(
+                accept_previous(
+                    server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False
+                )
+            ),
             tap,
         )
 
 
-@pytest.mark.parametrize(("a", "b", "share_memory"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)])
+@pytest.mark.parametrize(
+    ("a", "b", "share_memory"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)]
+)
 def test_frames_are_encrypted_unless_both_sides_opt_out(keys: Keys, a, b, share_memory) -> None:
-    # Send all frames before reading any. This overflows the socket buffer and forces partial writes of TLS records.
+    # Send all frames before reading any. This overflows the socket buffer and forces partial writes
+    # of TLS records.
     sizes = (MAX_SEND - 40, MAX_SEND + 1, 40 * MAX_SEND, 1)
     payloads = [b"", PLAINTEXT, PLAINTEXT * 4000, *map(os.urandom, sizes)]
-    with linked(MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), share_memory=share_memory) as (
+    with linked(
+        MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), share_memory=share_memory
+    ) as (
         left,
         right,
         tap,
@@ -97,7 +114,8 @@ def record(sender: socket.socket, receiver: socket.socket, plaintext: bytes) -> 
     return intercept(receiver)
 
 
-RECORD_BITS = 8 * (5 + len(b"two") + 1 + 16)  # The header, the plaintext, the content type and the tag.
+# The header, the plaintext, the content type and the tag.
+RECORD_BITS = 8 * (5 + len(b"two") + 1 + 16)
 
 
 @pytest.mark.slow
@@ -106,14 +124,22 @@ def test_modified_replayed_dropped_or_reflected_record_is_rejected(keys: Keys) -
         foreign = [record(*other, text) for text in (b"one", b"two")][1]
     for attack in ("replayed", "dropped", "reflected", "foreign", *range(RECORD_BITS)):
         with tls_pair(keys) as (client, server):
-            # The third message is long enough to complete a record whose length field was increased.
-            first, second, third = (record(client, server, text) for text in (b"one", b"two", bytes(20_000)))
+            # The third message is long enough to complete a record whose length field was
+            # increased.
+            first, second, third = (
+                record(client, server, text) for text in (b"one", b"two", bytes(20_000))
+            )
             assert 8 * len(second) == RECORD_BITS
             reflected = [record(server, client, text) for text in (b"one", b"two")][1]
             if isinstance(attack, int):
                 bad = (int.from_bytes(second) ^ 1 << attack).to_bytes(len(second))
             else:
-                bad = {"replayed": first, "dropped": b"", "reflected": reflected, "foreign": foreign}[attack]
+                bad = {
+                    "replayed": first,
+                    "dropped": b"",
+                    "reflected": reflected,
+                    "foreign": foreign,
+                }[attack]
             inject(client, first + bad + third)
             assert server.recv(9) == b"one"
             for _ in range(2):
@@ -139,7 +165,8 @@ def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
     with tls_pair(keys) as (client, server):
         client.sendall(b"ab")
         client.sendall(b"c")
-        for expected in (b"a", b"b", b"c"):  # In the kernel, in a decrypted record, and in an undecrypted record.
+        # In the kernel, in a decrypted record, and in an undecrypted record.
+        for expected in (b"a", b"b", b"c"):
             assert peer_connection.pending(server)
             assert server.recv(1) == expected
         assert not peer_connection.pending(server)
@@ -148,7 +175,8 @@ def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
 def test_link_reports_a_frame_that_tls_has_buffered(keys: Keys) -> None:
     with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB)) as (left, right, _):
         left.send_with_next(Kind.TOKEN, 0, 0, 0, memoryview(PLAINTEXT))
-        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(PLAINTEXT))  # Both frames are in one TLS record.
+        # Both frames are in one TLS record.
+        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(PLAINTEXT))
         left.send(Kind.TOKEN, 0, 2, 0)
         right.receive_payload(right.receive_header())
         assert right.has_buffered_input
@@ -171,7 +199,10 @@ def test_both_ends_can_send_and_receive_concurrently(keys: Keys) -> None:
 
 def test_shutdown_interrupts_a_blocked_send_and_a_blocked_receive(keys: Keys) -> None:
     with ThreadPoolExecutor(2) as pool, tls_pair(keys) as (client, server):
-        receiving, sending = pool.submit(client.recv, 1), pool.submit(client.sendall, bytes(40 * MAX_SEND))
+        receiving, sending = (
+            pool.submit(client.recv, 1),
+            pool.submit(client.sendall, bytes(40 * MAX_SEND)),
+        )
         server.recv(1)  # The send has started, and cannot finish because the server reads no more.
         peer_connection.shutdown(client)
         assert receiving.result() == b""

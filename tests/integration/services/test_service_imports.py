@@ -1,4 +1,6 @@
-"""The services and the agent start with every run, so they must not import the large numerical libraries."""
+"""The services and the agent start with every run, so they must not import the large numerical
+libraries.
+"""
 
 import subprocess
 import sys
@@ -12,11 +14,19 @@ print(*sorted({"numpy", "torch"} & set(sys.modules)))
 
 
 def test_services_and_agent_import_neither_numpy_nor_torch() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True
+    )
     assert done.stdout == "\n"
 
 
-def test_agent_imports_neither_its_event_loop_nor_the_broker_client_before_it_starts_the_forkserver() -> None:
-    program = "import sys, reknit.worker.agent.startup; print(*{'asyncio', 'nats'} & set(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+def test_agent_imports_neither_its_event_loop_nor_the_broker_client_before_it_starts_the_forkserver() -> (
+    None
+):
+    program = (
+        "import sys, reknit.worker.agent.startup; print(*{'asyncio', 'nats'} & set(sys.modules))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    )
     assert done.stdout == "\n"

@@ -1,4 +1,6 @@
-"""Tests for tracing: root and child spans, the span file, collectors and OpenTelemetry's environment variables."""
+"""Tests for tracing: root and child spans, the span file, collectors and OpenTelemetry's
+environment variables.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,15 @@ def test_tracing_is_no_op_without_setup() -> None:
 
 @pytest.mark.parametrize(
     "bad",
-    ["", "x", PARENT[:-1], PARENT + "0", PARENT.upper(), PARENT + "\n", "00-" + "0" * 32 + "-" + "0" * 16 + "-01"],
+    [
+        "",
+        "x",
+        PARENT[:-1],
+        PARENT + "0",
+        PARENT.upper(),
+        PARENT + "\n",
+        "00-" + "0" * 32 + "-" + "0" * 16 + "-01",
+    ],
 )
 def test_invalid_traceparent_is_ignored(bad: str) -> None:
     assert not trace.get_current_span(telemetry.context_from(bad)).get_span_context().is_valid
@@ -106,10 +116,17 @@ def test_spans_reach_collector_with_resource_attributes(tmp_path: Path) -> None:
         assert sorted(s.name for s in otlp.spans) == NAMES
         assert {s.error for s in otlp.spans} == {"", "test error"}
         attributes = otlp.spans[0].resource
-    kind = (attributes["service.name"], attributes["service.namespace"], attributes["service.instance.id"])
+    kind = (
+        attributes["service.name"],
+        attributes["service.namespace"],
+        attributes["service.instance.id"],
+    )
     assert kind == ("reknit-test", "reknit", "me")
     assert attributes["service.version"] == importlib.metadata.version("reknit")
-    assert (attributes["host.name"], attributes["host.ip"][0]) == (socket.gethostname(), attributes["ip"])
+    assert (attributes["host.name"], attributes["host.ip"][0]) == (
+        socket.gethostname(),
+        attributes["ip"],
+    )
     assert attributes["host.id"]
     assert {key for key in attributes if key.startswith("reknit.")} == {"reknit.job"}
 
@@ -122,7 +139,11 @@ def test_otel_variables_override_service_name_and_host_but_not_instance_id(tmp_p
     with collector() as otlp:
         run(tmp_path, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=f"{otlp.url}/v1/traces", **variables)
         attributes = otlp.spans[0].resource
-    assert (attributes["service.name"], attributes["host.name"], attributes["team"]) == ("training", "h", "a")
+    assert (attributes["service.name"], attributes["host.name"], attributes["team"]) == (
+        "training",
+        "h",
+        "a",
+    )
     assert attributes["service.instance.id"] == "me"
 
 
@@ -131,7 +152,11 @@ def test_otel_variables_override_service_name_and_host_but_not_instance_id(tmp_p
     [
         ({"OTEL_TRACES_SAMPLER": "always_off"}, [], NAMES),
         # The remote parent span is already marked as sampled.
-        ({"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0"}, ["remote"], NAMES),
+        (
+            {"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0"},
+            ["remote"],
+            NAMES,
+        ),
         ({"OTEL_TRACES_EXPORTER": "none"}, [], NAMES),
         ({"OTEL_TRACES_EXPORTER": "otlp"}, NAMES, NAMES),
         ({"OTEL_TRACES_EXPORTER": "no-such"}, [], NAMES),
@@ -143,16 +168,23 @@ def test_span_file_ignores_sampler_and_exporter_settings(
 ) -> None:
     with collector() as otlp:
         done = run(
-            tmp_path, OTEL_EXPORTER_OTLP_ENDPOINT=otlp.url, REKNIT_TRACE_DIR=str(tmp_path / "traces"), **variables
+            tmp_path,
+            OTEL_EXPORTER_OTLP_ENDPOINT=otlp.url,
+            REKNIT_TRACE_DIR=str(tmp_path / "traces"),
+            **variables,
         )
         assert done.returncode == 0, done.stderr
         assert sorted(s.name for s in otlp.spans) == sent
-    lines = [line for file in (tmp_path / "traces").glob("*") for line in file.read_text().splitlines()]
+    lines = [
+        line for file in (tmp_path / "traces").glob("*") for line in file.read_text().splitlines()
+    ]
     assert sorted(json.loads(line)["name"] for line in lines) == written
 
 
 def test_tracing_does_not_use_global_rng(tmp_path: Path) -> None:
-    """Workers seed the global RNG identically, so using it would duplicate trace IDs and change training results."""
+    """Workers seed the global RNG identically, so using it would duplicate trace IDs and change
+    training results.
+    """
     code = """
 import random
 from reknit._utils import telemetry
@@ -168,7 +200,9 @@ print(len(ids | {telemetry.Root("x").trace}))
 """
     with collector(busy=True) as otlp:
         env = {"PATH": "/usr/bin:/bin", "OTEL_EXPORTER_OTLP_ENDPOINT": otlp.url}
-        assert subprocess.check_output([sys.executable, "-c", code], env=env, text=True) == "True\n2\n"
+        assert (
+            subprocess.check_output([sys.executable, "-c", code], env=env, text=True) == "True\n2\n"
+        )
         assert len(otlp.refused) > 1  # The export was retried.
 
 
@@ -186,7 +220,12 @@ def test_spans_reach_grpc_collector(tmp_path: Path) -> None:
 
     class Collector(service.TraceServiceServicer):
         def Export(self, request: Any, context: Any) -> ExportTraceServiceResponse:  # noqa: N802 - name defined by gRPC
-            names.extend(s.name for r in request.resource_spans for scope in r.scope_spans for s in scope.spans)
+            names.extend(
+                s.name
+                for r in request.resource_spans
+                for scope in r.scope_spans
+                for s in scope.spans
+            )
             return ExportTraceServiceResponse()
 
     server = grpc.server(ThreadPoolExecutor(1))
@@ -194,7 +233,10 @@ def test_spans_reach_grpc_collector(tmp_path: Path) -> None:
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        where = {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc", "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}"}
+        where = {
+            "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}",
+        }
         done = run(tmp_path, **where)
     finally:
         server.stop(None).wait()

@@ -1,4 +1,7 @@
-"""What the recorder reports for scripts and packages with various effects. Each script runs in its own interpreter."""
+"""What the recorder reports for scripts and packages with various effects.
+
+Each script runs in its own interpreter.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ print(json.dumps({
     for one in imports if one.module.partition(".")[0] not in sys.stdlib_module_names
 }))
 """
-GROUP = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
+GROUP = (
+    "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, "
+    "world_size=1)"
+)
 
 
 def record(directory: Path, script: str, **packages: str) -> dict[str, Any]:
@@ -44,7 +50,11 @@ def record(directory: Path, script: str, **packages: str) -> dict[str, Any]:
     (directory / "own.py").write_text("import first")
     (directory / "train.py").write_text(script)
     environment = os.environ | {"PYTHONPATH": f"{installed}:{os.environ.get('PYTHONPATH', '')}"}
-    return json.loads(subprocess.check_output([sys.executable, "-P", "-c", RECORD], cwd=directory, env=environment))
+    return json.loads(
+        subprocess.check_output(
+            [sys.executable, "-P", "-c", RECORD], cwd=directory, env=environment
+        )
+    )
 
 
 def test_only_outermost_imports_that_succeed_are_recorded(tmp_path: Path) -> None:
@@ -57,13 +67,20 @@ except ValueError:
     import last
 assert type(last.__loader__).__name__ == "SourceFileLoader" and "exec_module" not in vars(last.__loader__)
 """
-    recorded = record(tmp_path, script, outer="import inner", inner="", unused="", broken="raise ValueError")
+    recorded = record(
+        tmp_path, script, outer="import inner", inner="", unused="", broken="raise ValueError"
+    )
     assert list(recorded) == ["first", "outer", "outer.part", "last"]
 
 
 def test_changes_of_the_script_are_told_from_those_of_an_import(tmp_path: Path) -> None:
-    script = "import os, sys, middle; os.environ['A'] = '1'; import first; sys.path.append('/src'); import last"
-    recorded = record(tmp_path, script, middle="import os, sys; os.environ['B'] = '2'; sys.path.append('/vendor')")
+    script = (
+        "import os, sys, middle; os.environ['A'] = '1'; import first; sys.path.append('/src'); "
+        "import last"
+    )
+    recorded = record(
+        tmp_path, script, middle="import os, sys; os.environ['B'] = '2'; sys.path.append('/vendor')"
+    )
     assert [(one["environment"], one["path"]) for one in recorded.values()] == [
         ("{}", False),
         ("{b'A': b'1'}", False),
@@ -80,7 +97,10 @@ def test_changes_of_the_script_are_told_from_those_of_an_import(tmp_path: Path) 
         ("import os; os.environ['A'] = '1'", "import os; os.environ['A'] = '2'", False),
         ("pass", "import own", False),
         pytest.param(
-            "import torch; torch.manual_seed(0)", "import torch; torch.rand(1)", False, marks=pytest.mark.slow
+            "import torch; torch.manual_seed(0)",
+            "import torch; torch.rand(1)",
+            False,
+            marks=pytest.mark.slow,
         ),
         pytest.param("pass", GROUP, False, marks=pytest.mark.slow),
     ],
@@ -102,7 +122,11 @@ def test_package_that_is_first_imported_after_the_process_group_is_omitted(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("script", ["import os; os.environ['A'] = '1'; import torch", "import middle"])
-def test_torch_is_not_shared_if_a_variable_was_set_before_its_import(tmp_path: Path, script: str) -> None:
+@pytest.mark.parametrize(
+    "script", ["import os; os.environ['A'] = '1'; import torch", "import middle"]
+)
+def test_torch_is_not_shared_if_a_variable_was_set_before_its_import(
+    tmp_path: Path, script: str
+) -> None:
     recorded = record(tmp_path, script, middle="import os; os.environ['A'] = '1'; import torch")
     assert not any("torch" in one["shared"] for one in recorded.values())

@@ -1,4 +1,6 @@
-"""Preloaded by the forkserver in tests of the agent, so that their scripts may exit without joining a ring."""
+"""Preloaded by the forkserver in tests of the agent, so that their scripts may exit without joining
+a ring.
+"""
 
 from reknit.worker.process import current_session
 

@@ -1,1 +1,3 @@
-"""Builds training scripts with `reknit.State` from independent choices, and compares their results with torchrun's."""
+"""Builds training scripts with `reknit.State` from independent choices, and compares their results
+with torchrun's.
+"""

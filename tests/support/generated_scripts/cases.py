@@ -1,4 +1,6 @@
-"""The choices that define a generated training script, and the combinations of them that are tested."""
+"""The choices that define a generated training script, and the combinations of them that are
+tested.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,16 @@ CHOICES = {
     "parallelism": tuple(RANKS),
     "optimizer": ("sgd", "adamw", "flattened", "zero"),
     "scheduler": ("none", "warmup_cosine", "per_epoch", "plateau"),
-    "loader": ("shuffle", "sampler", "workers", "persistent", "stateful", "stream", "random", "own_generator"),
+    "loader": (
+        "shuffle",
+        "sampler",
+        "workers",
+        "persistent",
+        "stateful",
+        "stream",
+        "random",
+        "own_generator",
+    ),
     "wrapper": ("none", "progress_bar", "epoch_counter", "prefetcher"),
     "loop": ("epochs", "break", "prefetch", "iterator"),
     "trainings": ("one", "stages", "earlier_model"),
@@ -27,12 +38,20 @@ CHOICES = {
     "declared_first": ("model", "optimizer"),
     "snapshot_every": ("1", "3"),
     "interruption": ("sigkill", "abort", "exception", "sigterm_one", "sigterm_all", "stop"),
-    "moment": ("first_step", "accumulation", "before_update", "epoch_end", "evaluation", "last_step"),
+    "moment": (
+        "first_step",
+        "accumulation",
+        "before_update",
+        "epoch_end",
+        "evaluation",
+        "last_step",
+    ),
     "epoch": ("first", "second", "later"),
 }
 CUDA_INTERRUPTIONS = ("nccl_timeout", "cuda_error", "out_of_memory")
 
-# Each rule reads: if this choice has one of these values, that choice must have one of those values.
+# Each rule reads: if this choice has one of these values, that choice must have one of those
+# values.
 _RULES = (
     ("optimizer", {"zero"}, "parallelism", {"ddp"}),
     ("accumulation", {"across_steps_no_sync"}, "parallelism", {"ddp", "fsdp", "hsdp"}),
@@ -40,7 +59,12 @@ _RULES = (
     ("loader", {"random"}, "loop", {"prefetch", "iterator"}),
     ("loop", {"prefetch", "iterator"}, "loader", {"stateful", "random"}),
     ("trainings", {"stages"}, "loop", {"epochs", "break"}),
-    ("moment", {"accumulation"}, "accumulation", {"in_step", "across_steps", "across_steps_no_sync"}),
+    (
+        "moment",
+        {"accumulation"},
+        "accumulation",
+        {"in_step", "across_steps", "across_steps_no_sync"},
+    ),
     ("moment", {"evaluation"}, "evaluation", {"per_epoch", "periodic"}),
     ("loader", {"persistent", "stateful", "random"}, "wrapper", {"none"}),
     ("loop", {"prefetch", "iterator"}, "wrapper", {"none"}),
@@ -55,7 +79,10 @@ _RULES = (
 
 @dataclass(frozen=True)
 class Case:
-    """One value of each of `CHOICES`, and the step in which the interruption occurs. Steps count from 1."""
+    """One value of each of `CHOICES`, and the step in which the interruption occurs.
+
+    Steps count from 1.
+    """
 
     parallelism: str
     optimizer: str
@@ -93,13 +120,19 @@ class Case:
 
     @property
     def may_precede_first_snapshot(self) -> bool:
-        """The first snapshot waits for an optimizer step, and another rank may still be writing it in the next step."""
+        """The first snapshot waits for an optimizer step, and another rank may still be writing it
+        in the next step.
+        """
         return self.accumulation == "across_steps_no_sync" and self.step <= ACCUMULATE + 1
 
     @property
     def saves_before_stopping(self) -> bool:
-        """`State` cannot save after a `break`, which it cannot distinguish from an exception on a single rank."""
-        return self.is_graceful and not (self.moment == "last_step" and self.loop in ("break", "prefetch"))
+        """`State` cannot save after a `break`, which it cannot distinguish from an exception on a
+        single rank.
+        """
+        return self.is_graceful and not (
+            self.moment == "last_step" and self.loop in ("break", "prefetch")
+        )
 
 
 def is_allowed(row: Row) -> bool:
@@ -116,7 +149,8 @@ def generate(seed: int, device: str = "cpu") -> list[Case]:
     if device == "cuda":
         choices["interruption"] += CUDA_INTERRUPTIONS
     return [
-        Case(**row, step=rng.choice(_possible_steps(row)), device=device) for row in cover(choices, is_allowed, rng)
+        Case(**row, step=rng.choice(_possible_steps(row)), device=device)
+        for row in cover(choices, is_allowed, rng)
     ]
 
 

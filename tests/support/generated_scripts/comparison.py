@@ -1,4 +1,6 @@
-"""Runs a generated script under reknit with an interruption, and its variant without `State` under torchrun."""
+"""Runs a generated script under reknit with an interruption, and its variant without `State` under
+torchrun.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,17 @@ _TEMPLATE = jinja2.Template(
 
 
 def script_text(case: Case, *, with_state: bool) -> str:
-    """Return the case's script. Without `State`, it neither imports reknit nor interrupts itself."""
+    """Return the case's script.
+
+    Without `State`, it neither imports reknit nor interrupts itself.
+    """
     return _TEMPLATE.render(vars(cases), case=case, with_state=with_state)
 
 
 def run_references(directory: Path, selected: Sequence[Case]) -> dict[str, Outcome]:
-    """Run the scripts without `State` in one torchrun job for each world size, and return the outcomes by name."""
+    """Run the scripts without `State` in one torchrun job for each world size, and return the
+    outcomes by name.
+    """
     for case in selected:
         (directory / f"{case.name}.py").write_text(script_text(case, with_state=False))
     outcomes: dict[str, Outcome] = {}
@@ -61,9 +68,12 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
     assert "differs" not in shown, shown
 
     steps = [int(step) for step in (sandbox.directory / "steps-1").read_text().split()]
-    # A restart from memory repeats the last step, because the code after the loop may use its variables.
+    # A restart from memory repeats the last step, because the code after the loop may use its
+    # variables.
     if case.is_graceful and case.moment != "last_step":
-        assert steps == list(range(1, case.last_step + 1)), f"a graceful stop must not repeat steps\n{shown}"
+        assert steps == list(range(1, case.last_step + 1)), (
+            f"a graceful stop must not repeat steps\n{shown}"
+        )
     if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown
     elif case.is_graceful or not case.may_precede_first_snapshot:
@@ -73,11 +83,21 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
 
 
 def _start(sandbox: Sandbox, case: Case, script: Path, **variables: str) -> Command:
-    flags = "--standalone", f"--nproc-per-node={case.ranks}", "--job=generated", "--checkpoint-dir=checkpoints"
+    flags = (
+        "--standalone",
+        f"--nproc-per-node={case.ranks}",
+        "--job=generated",
+        "--checkpoint-dir=checkpoints",
+    )
     if case.interruption == "stop" and not case.saves_before_stopping:
         flags += ("--checkpoint-every-steps=4",)
     # Otherwise each rank of each attempt imports these large packages itself.
     imported = re.findall(r"^from (torch[\w.]+) import", script.read_text(), re.MULTILINE)
     preload = ",".join([WITH_TORCH["REKNIT_PRELOAD_MODULES"], *imported])
-    env = sandbox.env | GPU_VARIABLES | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"} | variables
+    env = (
+        sandbox.env
+        | GPU_VARIABLES
+        | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"}
+        | variables
+    )
     return sandbox.start("run", *flags, str(script), env=env)

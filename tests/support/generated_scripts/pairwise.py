@@ -15,29 +15,41 @@ def pairs_of(row: Row) -> set[Pair]:
     return {frozenset(pair) for pair in itertools.combinations(row.items(), 2)}
 
 
-def cover(choices: Mapping[str, Sequence[str]], is_allowed: Callable[[Row], bool], rng: random.Random) -> list[Row]:
+def cover(
+    choices: Mapping[str, Sequence[str]], is_allowed: Callable[[Row], bool], rng: random.Random
+) -> list[Row]:
     """Return allowed rows that contain every pair of values that any allowed row contains.
 
     `is_allowed` also receives incomplete rows, and must accept those that can be completed.
     """
     values = [(name, value) for name in choices for value in choices[name]]
-    uncovered = {frozenset(pair) for pair in itertools.combinations(values, 2) if pair[0][0] != pair[1][0]}
+    uncovered = {
+        frozenset(pair) for pair in itertools.combinations(values, 2) if pair[0][0] != pair[1][0]
+    }
 
     def is_dead_end(row: Row) -> bool:
         missing = choices.keys() - row.keys()
-        return not all(any(is_allowed(row | {name: value}) for value in choices[name]) for name in missing)
+        return not all(
+            any(is_allowed(row | {name: value}) for value in choices[name]) for name in missing
+        )
 
     def completions(row: Row) -> Iterator[Row]:
-        """Yield the allowed completions of an allowed row, beginning with values that add the most uncovered pairs."""
+        """Yield the allowed completions of an allowed row, beginning with values that add the most
+        uncovered pairs.
+        """
         if len(row) == len(choices):
             yield {name: row[name] for name in choices}
             return
         name = rng.choice([name for name in choices if name not in row])
         shuffled = rng.sample(choices[name], len(choices[name]))
-        for value in sorted(shuffled, key=lambda value: -sum({(name, value), one} in uncovered for one in row.items())):
+        for value in sorted(
+            shuffled,
+            key=lambda value: -sum({(name, value), one} in uncovered for one in row.items()),
+        ):
             if is_allowed(row | {name: value}):
                 yield from completions(row | {name: value})
-                if is_dead_end(row):  # Trying all values of the unrelated choices would take exponential time.
+                # Trying all values of the unrelated choices would take exponential time.
+                if is_dead_end(row):
                     return
 
     rows = []

@@ -1,8 +1,8 @@
 """A deterministic in-memory cluster for testing the membership reducer without a broker.
 
-`cluster.publish(event)` appends to the event log and delivers the event to every membership service.
-`cluster.run(seconds)` advances the virtual clock, which delivers ticks at 10 Hz, wake-ups requested by a reducer,
-heartbeats at 4 Hz, and the results of TCP probes.
+`cluster.publish(event)` appends to the event log and delivers the event to every membership
+service. `cluster.run(seconds)` advances the virtual clock, which delivers ticks at 10 Hz, wake-ups
+requested by a reducer, heartbeats at 4 Hz, and the results of TCP probes.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class FakeService:
 
 
 class FakeCluster(FakeProcesses):
-    """An event log, membership services, fake agents and fake workers that share a virtual clock."""
+    """An event log, membership services, fake agents and fake workers that share a virtual
+    clock.
+    """
 
     def __init__(self, services: int = 1, **spec: Any) -> None:
         super().__init__()
@@ -124,7 +126,9 @@ class FakeCluster(FakeProcesses):
         return self._clock.now
 
     def suspend(self, seconds: float) -> None:
-        """Deliver no ticks or heartbeats for this long, as if the services' processes were stopped."""
+        """Deliver no ticks or heartbeats for this long, as if the services' processes were
+        stopped.
+        """
         self._suspended_until = self.now + seconds
 
     def later(self, seconds: float, call: Callable[[], None]) -> None:
@@ -163,7 +167,9 @@ class FakeCluster(FakeProcesses):
         for node, up in self.nodes.items():
             if up:
                 self.send_heartbeat(
-                    NodeHeartbeat(node=node, silent=self.misses.get(node, ()), isolated=node in self.isolated)
+                    NodeHeartbeat(
+                        node=node, silent=self.misses.get(node, ()), isolated=node in self.isolated
+                    )
                 )
         for proc in self.workers.values():
             if proc.sends_heartbeats:
@@ -188,7 +194,10 @@ class FakeCluster(FakeProcesses):
     # Event delivery
 
     def publish(self, event: Event, id_: str = "", expect_last: int | None = None) -> bool:
-        """Append and deliver an event. Return False on a duplicate ID or a compare-and-set conflict."""
+        """Append and deliver an event.
+
+        Return False on a duplicate ID or a compare-and-set conflict.
+        """
         kind = kind_of(event)
         if id_ and (kind, id_) in self.ids:
             return False
@@ -208,7 +217,9 @@ class FakeCluster(FakeProcesses):
         self.ids.add((kind, id_ or f"#{seq}"))
         for i, service in enumerate(self.services):
             if i and self.lag:
-                self.later(self.lag, lambda service=service: self._deliver_input(service, event, seq))
+                self.later(
+                    self.lag, lambda service=service: self._deliver_input(service, event, seq)
+                )
             else:
                 self._deliver_input(service, event, seq)
         return True
@@ -217,7 +228,10 @@ class FakeCluster(FakeProcesses):
         at = self.stored[seq - 1] if seq else self.now + self.epoch
         trace = f"00-{seq}-b-01" if seq else ""
         decision = decide(
-            service.view, ReducerInput(JOB, message, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0)
+            service.view,
+            ReducerInput(
+                JOB, message, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0
+            ),
         )
         service.view = decision.state
         if decision.reason:
@@ -244,12 +258,18 @@ class FakeCluster(FakeProcesses):
 
     def _run_probe(self, probe: TcpProbe) -> None:
         proc = self.workers.get(probe.worker)
-        answer = proc.probe_result if proc is not None and proc.address == probe.address else "refused"
+        answer = (
+            proc.probe_result if proc is not None and proc.address == probe.address else "refused"
+        )
         if answer == "open":
             return
         refused = answer == "refused"
         event = WorkerUnreachable(
-            worker=probe.worker, incarnation=probe.incarnation, address=probe.address, refused=refused, error=answer
+            worker=probe.worker,
+            incarnation=probe.incarnation,
+            address=probe.address,
+            refused=refused,
+            error=answer,
         )
         unique = "refused" if refused else str(next(self._numbers))
         name = f"{probe.worker}/{probe.incarnation}/{unique}"
@@ -260,5 +280,8 @@ class FakeCluster(FakeProcesses):
         """Return the state that a new service instance reaches by replaying the whole event log."""
         view = MembershipState(JOB, self.services[0].view.proposer)
         for seq, event, _ in self.log:
-            view = decide(view, ReducerInput(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1])).state
+            view = decide(
+                view,
+                ReducerInput(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1]),
+            ).state
         return view

@@ -29,7 +29,15 @@ from reknit.events import (
     WorldChanged,
 )
 
-TERMS = Terms(slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=("w float32 4x2",), numerics={"t": "1"})
+TERMS = Terms(
+    slots=8,
+    micro_batch=4,
+    samples=320,
+    epochs=1,
+    seed=0,
+    parameters=("w float32 4x2",),
+    numerics={"t": "1"},
+)
 
 
 @dataclasses.dataclass
@@ -54,14 +62,17 @@ class FakeWorker:
 
 
 class FakeProcesses:
-    """Worker and agent actions for tests. `FakeCluster` adds the event log, the services and the clock.
+    """Worker and agent actions for tests.
+
+    `FakeCluster` adds the event log, the services and the clock.
 
     Attributes:
         workers: Maps each worker ID to its latest process.
         nodes: Maps each node name to whether its agent is running.
-        sync_seconds: Time that a joining worker takes to sync state after it registers. If None, the worker does not
-            sync until the test calls `caught_up`.
-        holders: Incarnations that actually have the training state, regardless of what the service believes.
+        sync_seconds: Time that a joining worker takes to sync state after it registers. If None,
+            the worker does not sync until the test calls `caught_up`.
+        holders: Incarnations that actually have the training state, regardless of what the service
+            believes.
     """
 
     log: list[tuple[int, Event, str]]
@@ -106,11 +117,20 @@ class FakeProcesses:
         if node not in self.nodes:
             self.node(node)
         number = next(self._numbers)
-        proc = FakeWorker(worker, node, incarnation, 100 + number, f"127.0.0.1:{4000 + number}", next(self._client))
+        proc = FakeWorker(
+            worker,
+            node,
+            incarnation,
+            100 + number,
+            f"127.0.0.1:{4000 + number}",
+            next(self._client),
+        )
         self.publish(WorkerStarted(worker=worker, incarnation=incarnation, node=node, pid=proc.pid))
         return proc
 
-    def register(self, worker: str, incarnation: int = 1, node: str | None = None, **changes: Any) -> FakeWorker:
+    def register(
+        self, worker: str, incarnation: int = 1, node: str | None = None, **changes: Any
+    ) -> FakeWorker:
         proc = self.start(worker, incarnation, node)
         self.workers[worker] = proc
         self.reregister(worker, **changes)
@@ -119,7 +139,11 @@ class FakeProcesses:
     def sync(self, proc: FakeWorker) -> None:
         """Sync a worker's state as soon as a running ring contains a state source."""
         worker_key = (proc.worker, proc.incarnation)
-        if self.workers.get(proc.worker) is not proc or not proc.sends_heartbeats or worker_key in self.holders:
+        if (
+            self.workers.get(proc.worker) is not proc
+            or not proc.sends_heartbeats
+            or worker_key in self.holders
+        ):
             return
         if self.state_sources():
             self.caught_up(proc.worker)
@@ -127,7 +151,9 @@ class FakeProcesses:
             self.later(0.05, lambda: self.sync(proc))
 
     def state_sources(self) -> set[tuple[str, int]]:
-        """Return the live incarnations that have the training state and are members of a running ring."""
+        """Return the live incarnations that have the training state and are members of a running
+        ring.
+        """
         if not self.worlds or self.world.status != "running":
             return set()
         alive = {(b.worker, b.incarnation) for b in self.workers.values() if b.sends_heartbeats}
@@ -144,7 +170,11 @@ class FakeProcesses:
         generation = self.world.generation if self.worlds else 0
         self.publish(
             WorkerCaughtUp(
-                worker=worker, incarnation=proc.incarnation, generation=generation, step=self.step, seconds=0.1
+                worker=worker,
+                incarnation=proc.incarnation,
+                generation=generation,
+                step=self.step,
+                seconds=0.1,
             )
         )
 
@@ -191,13 +221,27 @@ class FakeProcesses:
         proc = self.workers[worker]
         proc.sends_heartbeats, proc.probe_result = False, "refused"
         self.publish(
-            WorkerExited(worker=worker, incarnation=proc.incarnation, node=proc.node, pid=proc.pid, code=code, **more)
+            WorkerExited(
+                worker=worker,
+                incarnation=proc.incarnation,
+                node=proc.node,
+                pid=proc.pid,
+                code=code,
+                **more,
+            )
         )
 
     def dies(
-        self, worker: str, exit_after: float | None = 0.03, *, expected: bool = False, others: tuple[str, ...] = ()
+        self,
+        worker: str,
+        exit_after: float | None = 0.03,
+        *,
+        expected: bool = False,
+        others: tuple[str, ...] = (),
     ) -> None:
-        """Report that a worker is exiting, and report its exit after `exit_after` seconds (never if None)."""
+        """Report that a worker is exiting, and report its exit after `exit_after` seconds (never if
+        None).
+        """
         proc = self.workers[worker]
         proc.sends_heartbeats, proc.probe_result = False, "refused"
         dying = WorkerDying(
@@ -211,7 +255,12 @@ class FakeProcesses:
         self.publish(dying)
         if exit_after is not None:
             exited = WorkerExited(
-                worker=worker, incarnation=proc.incarnation, node=proc.node, pid=proc.pid, code=-9, expected=expected
+                worker=worker,
+                incarnation=proc.incarnation,
+                node=proc.node,
+                pid=proc.pid,
+                code=-9,
+                expected=expected,
             )
             self.later(exit_after, lambda: self.publish(exited) and None)
 
@@ -236,7 +285,9 @@ class FakeProcesses:
         self.publish(WorkerLeaving(worker=worker, incarnation=self.workers[worker].incarnation))
 
     def idle(self, worker: str) -> None:
-        self.publish(WorkerLeaving(worker=worker, incarnation=self.workers[worker].incarnation, idle=True))
+        self.publish(
+            WorkerLeaving(worker=worker, incarnation=self.workers[worker].incarnation, idle=True)
+        )
 
     def scale(self, workers: int) -> None:
         self.publish(JobScaled(workers=workers))
@@ -297,7 +348,12 @@ class FakeProcesses:
     def committed(self, last: int, first: int = 0) -> None:
         self.publish(
             StepsCommitted(
-                run=self.run_id, first=first, last=last, generation=self.world.generation, ranges=(), slots=8
+                run=self.run_id,
+                first=first,
+                last=last,
+                generation=self.world.generation,
+                ranges=(),
+                slots=8,
             )
         )
 

@@ -57,7 +57,9 @@ class Net:
     def now(self) -> float:
         return self._clock.now
 
-    def add(self, name: str, *, epoch: int = 1, known: Roster | None = None, seeds: Iterable[str] = ()) -> Gossip:
+    def add(
+        self, name: str, *, epoch: int = 1, known: Roster | None = None, seeds: Iterable[str] = ()
+    ) -> Gossip:
         """Start a gossip node."""
         node = Gossip(
             LocalNode(name, epoch, address(name)),
@@ -98,7 +100,9 @@ class Net:
             del self.nodes[name]
 
     def agree(self) -> bool:
-        """Return whether all running nodes have the same view and that view lists exactly the running nodes."""
+        """Return whether all running nodes have the same view and that view lists exactly the
+        running nodes.
+        """
         return len({n.view.digest for n in self.nodes.values()}) == 1 and all(
             set(n.view.names()) == set(self.nodes) for n in self.nodes.values()
         )
@@ -112,7 +116,8 @@ class Net:
         for (to, _), packet in node.transmit():
             self.sent += 1
             if self.passes(name, to):
-                for delay in self._network.datagram(0, 0):  # All paths are alike; `passes` does the partitioning.
+                # All paths are alike; `passes` does the partitioning.
+                for delay in self._network.datagram(0, 0):
                     self._clock.after(delay, self._deliver, to, packet, name)
         self.events += [(self.now, name, h) for h in node.take_events()]
         self._wake(name, max(node.due(), self.now))

@@ -1,7 +1,7 @@
 """A standalone gossip node: `python -m support.membership.gossip_node NAME HOST [SEED…]`.
 
-The process prints its address and its view as a JSON line whenever they change, and at least once per ping round. It
-exits when stdin is closed.
+The process prints its address and its view as a JSON line whenever they change, and at least once
+per ping round. It exits when stdin is closed.
 """
 
 from __future__ import annotations

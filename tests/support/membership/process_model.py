@@ -24,9 +24,13 @@ class Copy:
 
 
 class Process:
-    """A modeled worker process with its training progress and its pending checkpoint and leave requests."""
+    """A modeled worker process with its training progress and its pending checkpoint and leave
+    requests.
+    """
 
-    def __init__(self, node: str, incarnation: int, run: str, total: int, *, every: int, now: float) -> None:
+    def __init__(
+        self, node: str, incarnation: int, run: str, total: int, *, every: int, now: float
+    ) -> None:
         self.run = run
         self.node, self.name, self.incarnation = node, f"{node}-0", incarnation
         self.step, self.total = 0, total

@@ -1,7 +1,7 @@
 """Random fault injection for the fake cluster, and the invariants that must hold under any faults.
 
-`FaultInjector` tracks which workers are alive and which have the training state, facts that the membership service can
-only infer. It checks each membership change against those facts.
+`FaultInjector` tracks which workers are alive and which have the training state, facts that the
+membership service can only infer. It checks each membership change against those facts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ WorkerKey = tuple[str, int]
 
 @dataclasses.dataclass
 class GroundTruth:
-    """The actual condition of each worker incarnation, which the membership service can only infer."""
+    """The actual condition of each worker incarnation, which the membership service can only
+    infer.
+    """
 
     alive: set[WorkerKey] = dataclasses.field(default_factory=set)
     gone: set[WorkerKey] = dataclasses.field(default_factory=set)
@@ -43,7 +45,9 @@ class GroundTruth:
 class FaultInjector:
     """Injects faults into a fake cluster and checks the resulting membership changes."""
 
-    def __init__(self, services: int, min_nodes: int, max_nodes: int, spares: int, lag: float = 0.0) -> None:
+    def __init__(
+        self, services: int, min_nodes: int, max_nodes: int, spares: int, lag: float = 0.0
+    ) -> None:
         self.cluster = FakeCluster(
             services,
             min_nodes=min_nodes,
@@ -70,7 +74,11 @@ class FaultInjector:
 
     def commit(self, last: int) -> None:
         generation = self.cluster.services[0].view.log_state.generation
-        self.cluster.publish(StepsCommitted(run="run1", first=0, last=last, generation=generation, ranges=(), slots=8))
+        self.cluster.publish(
+            StepsCommitted(
+                run="run1", first=0, last=last, generation=generation, ranges=(), slots=8
+            )
+        )
 
     # Faults
 
@@ -130,7 +138,9 @@ class FaultInjector:
             "freeze": self.freeze,
             "break": self.break_one,
             "break-round": self.break_round,
-            "disconnect": lambda name: self.cluster.disconnect(self.cluster.workers[name].client_id),
+            "disconnect": lambda name: self.cluster.disconnect(
+                self.cluster.workers[name].client_id
+            ),
             "leave": self.cluster.leaving,
             "idle": self.idle,
             "drain": self.drain,
@@ -161,13 +171,17 @@ class FaultInjector:
         for other in self.on_node(name[0]):
             self.mark_lost(other)
             self.cluster.kill(other, silent=True)
-            self.cluster.later(0.003, lambda c=self.cluster.workers[other].client_id: self.cluster.disconnect(c))
+            self.cluster.later(
+                0.003, lambda c=self.cluster.workers[other].client_id: self.cluster.disconnect(c)
+            )
 
     def freeze(self, name: str) -> None:
         self.mark_lost(name)
         proc = self.cluster.workers[name]
         proc.sends_heartbeats = False
-        stuck = WorkerStuck(worker=name, incarnation=proc.incarnation, node=proc.node, state="T stopped")
+        stuck = WorkerStuck(
+            worker=name, incarnation=proc.incarnation, node=proc.node, state="T stopped"
+        )
         self.cluster.later(0.5, lambda: self.cluster.publish(stuck) and None)
 
     def thaw(self, index: int) -> None:
@@ -187,7 +201,9 @@ class FaultInjector:
         self.truth.gone.discard(worker_key)
         self.truth.recently_frozen.add(worker_key)
         self.truth.alive.add(worker_key)
-        running = WorkerStuck(worker=name, incarnation=proc.incarnation, node=proc.node, state="R running")
+        running = WorkerStuck(
+            worker=name, incarnation=proc.incarnation, node=proc.node, state="R running"
+        )
         self.cluster.later(0.5, lambda: self.cluster.publish(running) and None)
         if (
             worker_key not in self.cluster.incarnations_of(self.cluster.world)
@@ -224,11 +240,16 @@ class FaultInjector:
                 self.break_one(member)
 
     def idle(self, name: str) -> None:
-        """Make a worker leave gracefully. A member becomes idle only if a synced worker can take its slots."""
+        """Make a worker leave gracefully.
+
+        A member becomes idle only if a synced worker can take its slots.
+        """
         worker_key = self.worker_key(name)
         assert worker_key is not None
         inside = self.cluster.incarnations_of(self.cluster.world)
-        if worker_key in inside and not (self.cluster.state_sources() - {worker_key} - self.leaving()):
+        if worker_key in inside and not (
+            self.cluster.state_sources() - {worker_key} - self.leaving()
+        ):
             self.cluster.leaving(name)
             return
         self.truth.graceful.add(worker_key)
@@ -238,7 +259,9 @@ class FaultInjector:
         self.cluster.workers[name].sends_heartbeats = False
 
     def leaving(self) -> set[WorkerKey]:
-        return {w.key for w in self.cluster.services[0].view.log_state.workers.values() if w.leaving}
+        return {
+            w.key for w in self.cluster.services[0].view.log_state.workers.values() if w.leaving
+        }
 
     def drain(self, name: str) -> None:
         self.cluster.drain(name)
@@ -288,13 +311,20 @@ class FaultInjector:
             self.check_world(event, before, state_sources)
         return True
 
-    def check_world(self, world: WorldChanged, before: WorldChanged | None, state_sources: set[WorkerKey]) -> None:
-        """Check a new membership. `state_sources` are the workers that could continue when it was published."""
+    def check_world(
+        self, world: WorldChanged, before: WorldChanged | None, state_sources: set[WorkerKey]
+    ) -> None:
+        """Check a new membership.
+
+        `state_sources` are the workers that could continue when it was published.
+        """
         now = self.cluster.incarnations_of(world)
         old = self.cluster.incarnations_of(before) if before else set()
         log_state = self.cluster.services[0].view.log_state
         latest = {
-            worker_key for worker_key in now if (w := log_state.workers.get(worker_key[0])) and w.key == worker_key
+            worker_key
+            for worker_key in now
+            if (w := log_state.workers.get(worker_key[0])) and w.key == worker_key
         }
         current = {worker_key for worker_key in latest if log_state.workers[worker_key[0]].current}
         assert current == latest & self.shards.current, (
@@ -303,23 +333,33 @@ class FaultInjector:
         if world.planned:
             assert before is not None
             assert before.status == world.status == "running"
-            assert old - now <= self.truth.graceful, "the change is marked as planned although a worker was lost"
+            assert old - now <= self.truth.graceful, (
+                "the change is marked as planned although a worker was lost"
+            )
         if world.status == "running" and before is not None:
             if before.status == "running":
                 self.check_change(world, before, state_sources)
             local = self.cluster.services[0].view.local
-            able = (self.cluster.holders & self.truth.alive) - self.truth.recently_frozen - self.leaving()
+            able = (
+                (self.cluster.holders & self.truth.alive)
+                - self.truth.recently_frozen
+                - self.leaving()
+            )
             ready = {
                 worker_key
                 for worker_key in able
                 if worker_key[0] not in local.disconnected and worker_key not in log_state.endings
             }
-            assert not ready or now & able, f"the run restarted although {ready} have the training state"
+            assert not ready or now & able, (
+                f"the run restarted although {ready} have the training state"
+            )
         for name, incarnation in sorted(old - now):
             if (name, incarnation) in self.truth.alive:
                 self.cluster.later(REJOIN_DELAY, lambda n=name, i=incarnation: self.rejoin(n, i))
 
-    def check_change(self, world: WorldChanged, before: WorldChanged, state_sources: set[WorkerKey]) -> None:
+    def check_change(
+        self, world: WorldChanged, before: WorldChanged, state_sources: set[WorkerKey]
+    ) -> None:
         now, old = self.cluster.incarnations_of(world), self.cluster.incarnations_of(before)
         healthy = state_sources - self.truth.recently_frozen
         if healthy:
@@ -328,7 +368,9 @@ class FaultInjector:
             enough = {m.node for m in world.members if (m.worker, m.incarnation) not in unsynced}
             # A lagging service may not know yet that other workers have caught up.
             assert (
-                not unsynced or self.cluster.lag or len(enough) < self.cluster.services[0].view.log_state.spec.min_nodes
+                not unsynced
+                or self.cluster.lag
+                or len(enough) < self.cluster.services[0].view.log_state.spec.min_nodes
             ), f"{unsynced} were admitted before they had caught up"
         if [(m.worker, m.incarnation, m.role) for m in world.members] == [
             (m.worker, m.incarnation, m.role) for m in before.members
@@ -341,9 +383,13 @@ class FaultInjector:
         cluster, truth = self.cluster, self.truth
         log_state = cluster.services[0].view.log_state
         now = cluster.incarnations_of(cluster.world)
-        assert not now & truth.gone - truth.recently_frozen, f"lost workers are still members: {now & truth.gone}"
+        assert not now & truth.gone - truth.recently_frozen, (
+            f"lost workers are still members: {now & truth.gone}"
+        )
         assert not [e for _, e, _ in cluster.log if isinstance(e, JobFinished)]
-        going = {w.key for w in log_state.workers.values() if log_state.is_leaving(w.member("active"))}
+        going = {
+            w.key for w in log_state.workers.values() if log_state.is_leaving(w.member("active"))
+        }
         expected = truth.alive - going
         if cluster.world.status == "running" and log_state.has_state_source():
             expected -= truth.never_sync - now
@@ -371,7 +417,9 @@ class FaultInjector:
 
     def check_sequence(self) -> None:
         worlds = self.cluster.worlds
-        assert [w.generation for w in worlds] == list(range(1, len(worlds) + 1)), "generations must be consecutive"
+        assert [w.generation for w in worlds] == list(range(1, len(worlds) + 1)), (
+            "generations must be consecutive"
+        )
         removed: list[WorkerKey] = []
         before: WorldChanged | None = None
         for world in worlds:
@@ -384,13 +432,17 @@ class FaultInjector:
                 old = [(m.worker, m.incarnation) for m in before.members]
                 removed += [worker_key for worker_key in old if worker_key not in worker_keys]
                 assert {w for w, _ in old} - {w for w, _ in worker_keys} <= set(world.removed)
-                reordered = "broke repeatedly" in world.reason or not before.members or "ring started" in world.reason
+                reordered = (
+                    "broke repeatedly" in world.reason
+                    or not before.members
+                    or "ring started" in world.reason
+                )
                 actives = [(m.worker, m.incarnation) for m in before.members if m.role == "active"]
                 stay = [worker_key for worker_key in worker_keys if worker_key in actives]
                 if not reordered and before.status == "running":
-                    assert stay == [worker_key for worker_key in actives if worker_key in worker_keys], (
-                        "survivors must keep their relative order"
-                    )
+                    assert stay == [
+                        worker_key for worker_key in actives if worker_key in worker_keys
+                    ], "survivors must keep their relative order"
             assert world.reason
             before = world
         assert len(removed) == len(set(removed)), "an incarnation was removed more than once"

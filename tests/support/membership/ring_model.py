@@ -1,8 +1,9 @@
-"""A virtual-time model of workers and their ring: steps, leave requests, checkpoints and the end of a run.
+"""A virtual-time model of workers and their ring: steps, leave requests, checkpoints and the end of
+a run.
 
-The recovery handshake, the step agreement and the graceful-leave logic are the production code. The other worker
-classes are modeled in a few lines each. Each action takes a random time, all workers receive the event log late but in
-order, and a killed worker publishes nothing more.
+The recovery handshake, the step agreement and the graceful-leave logic are the production code. The
+other worker classes are modeled in a few lines each. Each action takes a random time, all workers
+receive the event log late but in order, and a killed worker publishes nothing more.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ class Workers(FakeCluster):
         raise NotImplementedError
 
     def _restorable(self) -> int:
-        """Return the step of the latest checkpoint that the run can resume from, or -1 if there is none."""
+        """Return the step of the latest checkpoint that the run can resume from, or -1 if there is
+        none.
+        """
         raise NotImplementedError
 
     def _exit(self, process: Process) -> None:
@@ -87,16 +90,21 @@ class Workers(FakeCluster):
         raise NotImplementedError
 
     def _schedule_delivery(self, recipient: str, call: Callable[[], None]) -> None:
-        """Schedule a delivery after a random delay, preserving the order of deliveries to each recipient."""
+        """Schedule a delivery after a random delay, preserving the order of deliveries to each
+        recipient.
+        """
         at = self._delivered_at[recipient] = max(
             self._delivered_at.get(recipient, 0.0), self.now + self.rng.uniform(0.001, 0.03)
         )
         self.later(at - self.now, call)
 
     def _publish_from(self, process: Process, event: Event, id_: str = "") -> None:
-        """Publish an event from a worker after a random delay, unless the worker is killed first."""
+        """Publish an event from a worker after a random delay, unless the worker is killed
+        first.
+        """
         self._schedule_delivery(
-            f"from {process.name}", lambda: None if process.killed else self.publish(event, id_) and None
+            f"from {process.name}",
+            lambda: None if process.killed else self.publish(event, id_) and None,
         )
 
     # Single worker
@@ -116,9 +124,15 @@ class Workers(FakeCluster):
         process.leaving = "asked"
         process.saving.leave_requested(self.now, process.step)
         unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
-        if process.name in self.workers and self.workers[process.name].incarnation == process.incarnation:
+        if (
+            process.name in self.workers
+            and self.workers[process.name].incarnation == process.incarnation
+        ):
             self._publish_from(
-                process, WorkerLeaving(worker=process.name, incarnation=process.incarnation, unsaved=unsaved)
+                process,
+                WorkerLeaving(
+                    worker=process.name, incarnation=process.incarnation, unsaved=unsaved
+                ),
             )
 
     def caught_up(self, worker: str) -> None:
@@ -135,7 +149,9 @@ class Workers(FakeCluster):
         super().caught_up(worker)
 
     def _write(self, process: Process, copy: Copy | None) -> None:
-        """Model the `Committer`: store a worker's share, and let the first writer commit after the last report."""
+        """Model the `Committer`: store a worker's share, and let the first writer commit after the
+        last report.
+        """
         if copy is not None and process.name in copy.writers:
             process.writing += 1
             self.later(self.rng.uniform(0.01, 0.3), lambda: self._report(process, copy))
@@ -158,7 +174,9 @@ class Workers(FakeCluster):
         checkpoint = f"{process.run}-{len(self.disk)}"
         self.disk.append((process.run, checkpoint, copy.step))
         process.saving.committed(copy.step)
-        committed = CheckpointCommitted(checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0)
+        committed = CheckpointCommitted(
+            checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0
+        )
         self._publish_from(process, committed)
 
     def _final_writers(self, last: Copy) -> tuple[str, ...]:
@@ -166,7 +184,9 @@ class Workers(FakeCluster):
         return tuple(writer for writer in last.writers if writer in alive) or alive[:1]
 
     def _end(self, process: Process) -> None:
-        """Model `FinalCheckpoint`: save the final state, and divide it again if a writer is lost."""
+        """Model `FinalCheckpoint`: save the final state, and divide it again if a writer is
+        lost.
+        """
         if process.gone:
             return
         process.out_of_loop = True
@@ -227,13 +247,17 @@ class Workers(FakeCluster):
                 self._due_at = self.now + 0.05
             elif len(have) == len(ring):  # Wait for members that are still syncing.
                 for process in ring:
-                    self.later(self.rng.uniform(0.002, 0.02), lambda process=process: self._end(process))
+                    self.later(
+                        self.rng.uniform(0.002, 0.02), lambda process=process: self._end(process)
+                    )
                 self._due_at = self.now + 0.1
             return
         self._reduce(world, ring)
 
     def _is_needed(self, process: Process) -> bool:
-        """Return whether a leaving member must stay, because the ring is running or its state is unsaved."""
+        """Return whether a leaving member must stay, because the ring is running or its state is
+        unsaved.
+        """
         unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
         return self.world.status == "running" or unsaved
 
@@ -242,7 +266,9 @@ class Workers(FakeCluster):
         self._linked = world.generation
         restorable = self._restorable()
         while True:
-            decision = recovery_plan.plan_recovery([p.entry(restorable) for p in ring], SLOTS, world.generation)
+            decision = recovery_plan.plan_recovery(
+                [p.entry(restorable) for p in ring], SLOTS, world.generation
+            )
             if not decision.leader:
                 break
             leader = next(p for p in ring if p.name == decision.leader)
@@ -268,13 +294,18 @@ class Workers(FakeCluster):
         step = leader.step
         if step < self.reported:
             self.violations.append(
-                f"resumed from step {step} although a checkpoint of step {self.reported} was reported"
+                f"resumed from step {step} although a checkpoint of step {self.reported} was "
+                "reported"
             )
         self.furthest = step
         self._pending.clear()
         checkpoint = f"{world.run}-of-{step}" if step and not kept else ""
         restored = CheckpointRestored(
-            run=world.run, checkpoint=checkpoint, step=step, worker=leader.name, generation=world.generation
+            run=world.run,
+            checkpoint=checkpoint,
+            step=step,
+            worker=leader.name,
+            generation=world.generation,
         )
         self._publish_from(leader, restored)
 
@@ -291,10 +322,17 @@ class Workers(FakeCluster):
         if not all(by_name[r.worker].has_state for r in owners):
             return  # A worker that owns slots in this step is still syncing.
         outside = {p.worker_key for p in self._processes()} - self.incarnations_of(world)
-        fed = any(p.worker_key in outside and p.name in self.workers and not p.leaving for p in self._processes())
+        fed = any(
+            p.worker_key in outside and p.name in self.workers and not p.leaving
+            for p in self._processes()
+        )
         # The workers that the shards service would consider eligible.
         able = [p.name for p in ring if p.has_state and not p.leaving]
-        plan = Plan(world.generation, 1, split(SLOTS, able)) if set(able) - {r.worker for r in owners} else None
+        plan = (
+            Plan(world.generation, 1, split(SLOTS, able))
+            if set(able) - {r.worker for r in owners}
+            else None
+        )
         requests: StepRequests | None = StepRequests(plan=plan) if plan is not None else None
         for name in [r.worker for r in owners]:
             mine = self._step_requests(by_name[name], fed=fed)
@@ -319,7 +357,9 @@ class Workers(FakeCluster):
         for process in ring:
             if settled.stop:
                 process.total = min(process.total, step + 1)
-            process.saving.follow(self.now, Committed(step, world.generation, owners, settled, 0, 0))
+            process.saving.follow(
+                self.now, Committed(step, world.generation, owners, settled, 0, 0)
+            )
             if process.has_state:
                 self._commit(process, settled, Copy(step + 1, writers, world.generation))
             self._release_if_idle(process, settled, owners, short)
@@ -331,7 +371,9 @@ class Workers(FakeCluster):
             activity = SaveActivity.WRITING
         return StepRequests(
             leaving=self._leavers | {process.name} if process.leaving else self._leavers,
-            saving=process.saving.status(self.now, process.step, activity, training_step=process.step),
+            saving=process.saving.status(
+                self.now, process.step, activity, training_step=process.step
+            ),
             has_joining_worker=fed and not process.saving.is_urgent(self.now),
             stopping=process.stopping,
         )
@@ -347,15 +389,21 @@ class Workers(FakeCluster):
     def _release_if_idle(
         self, process: Process, settled: StepDecision, owners: Any, short: Callable[[Any], bool]
     ) -> None:
-        """Report a leaving worker as idle once it has no slots, like the end of `Engine._commit`."""
+        """Report a leaving worker as idle once it has no slots, like the end of
+        `Engine._commit`.
+        """
         me, busy = process.name, {r.worker for r in settled.owners}
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
             return
-        stay = [m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers]
+        stay = [
+            m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers
+        ]
         stays = short(stay) and process.saving.is_unwritten(self.now)
         if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
-            self._publish_from(process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True))
+            self._publish_from(
+                process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True)
+            )
 
     def _flush(self, by: Process) -> None:
         """Publish the pending sample ledger records as one batch."""

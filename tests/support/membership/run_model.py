@@ -32,7 +32,10 @@ from support.membership.ring_model import Workers
 
 @dataclasses.dataclass
 class Node:
-    """A launcher and its agent. `terminating` is set by SIGTERM, and `done` once the run is known to be over."""
+    """A launcher and its agent.
+
+    `terminating` is set by SIGTERM, and `done` once the run is known to be over.
+    """
 
     name: str
     process: Process | None = None
@@ -57,7 +60,13 @@ class Job(Workers):
     """
 
     def __init__(
-        self, rng: random.Random, nnodes: tuple[int, int], *, epochs: int = 3, identity: str = "", every: int = 0
+        self,
+        rng: random.Random,
+        nnodes: tuple[int, int],
+        *,
+        epochs: int = 3,
+        identity: str = "",
+        every: int = 0,
     ) -> None:
         self.launchers: dict[str, Node] = {}
         spec = JobSubmitted(
@@ -122,7 +131,9 @@ class Job(Workers):
         saved = max((step for _, _, step in self.disk), default=0)
         last = self._last_to_go
         if saved < self.furthest and last is not None and not last.killed:
-            self.violations.append(f"{last.name} left gracefully, but {self.furthest - saved} steps were lost")
+            self.violations.append(
+                f"{last.name} left gracefully, but {self.furthest - saved} steps were lost"
+            )
 
     # Launchers
 
@@ -131,11 +142,17 @@ class Job(Workers):
         if launcher is None or launcher.process is not None:
             return
         state = lifecycle.run_state_of(self._lifecycle_events)
-        alive = {other.name for other in self.launchers.values() if other.joined or other.process is not None}
+        alive = {
+            other.name
+            for other in self.launchers.values()
+            if other.joined or other.process is not None
+        }
         self._runs += 1
         spec = msgspec.structs.replace(self.spec, run=f"r{self._runs}")
         try:
-            decision = lifecycle.decide_join(JOB, state, JoiningNode(spec, node, True, self.identity), alive)
+            decision = lifecycle.decide_join(
+                JOB, state, JoiningNode(spec, node, True, self.identity), alive
+            )
         except UsageError:
             del self.launchers[node]
             return
@@ -144,7 +161,9 @@ class Job(Workers):
             del self.launchers[node]
             return
         if isinstance(decision, StartDecision):
-            before = resume.run_to_resume(JOB, spec, resume.previous_run(state, None), {run for run, _, _ in self.disk})
+            before = resume.run_to_resume(
+                JOB, spec, resume.previous_run(state, None), {run for run, _, _ in self.disk}
+            )
             if before:
                 spec = msgspec.structs.replace(spec, resume=True, resume_run=before)
             if not self.publish(spec, spec.run, expect_last=decision.expect_last):
@@ -183,7 +202,8 @@ class Job(Workers):
     def _register(self, process: Process) -> None:
         if process.gone:
             return
-        if process.leaving:  # The leave request arrived during startup, so the worker exits without registering.
+        # The leave request arrived during startup, so the worker exits without registering.
+        if process.leaving:
             self._exit(process)
             return
         self.register(process.name, process.incarnation, process.node, terms=self._terms)
@@ -197,11 +217,16 @@ class Job(Workers):
     def _exit(self, process: Process) -> None:
         """Make a worker process exit normally, followed by its node."""
         self._mark_gone(process)
-        if process.name in self.workers and self.workers[process.name].incarnation == process.incarnation:
+        if (
+            process.name in self.workers
+            and self.workers[process.name].incarnation == process.incarnation
+        ):
             self.exited(process.name, code=0, expected=True)
         launcher = self.launchers[process.node]
         done = not launcher.terminating and not process.stopping
-        self.later(0.01, lambda: self._node_leaves(launcher, AgentLeft(node=process.node, done=done)))
+        self.later(
+            0.01, lambda: self._node_leaves(launcher, AgentLeft(node=process.node, done=done))
+        )
 
     def _kill(self, launcher: Node, *, in_time: bool = False) -> None:
         process = launcher.process
@@ -212,7 +237,12 @@ class Job(Workers):
             if proc is not None and proc.incarnation == process.incarnation:
                 self.dies(process.name, None)
         if launcher.joined:
-            left = AgentLeft(node=launcher.name, arrival=launcher.joined, swept=True, reason="its agent was killed")
+            left = AgentLeft(
+                node=launcher.name,
+                arrival=launcher.joined,
+                swept=True,
+                reason="its agent was killed",
+            )
             self.later(self.rng.uniform(0.005, 0.05), lambda: self.publish(left) and None)
         self._launcher_ends(launcher)
 
@@ -240,14 +270,22 @@ class Job(Workers):
             self.reported = max(self.reported, event.step)
         if isinstance(event, CheckpointCommitted | JobStopRequested):
             for process in self._processes():
-                self._schedule_delivery(process.name, lambda process=process: self._on_event(process, event))
+                self._schedule_delivery(
+                    process.name, lambda process=process: self._on_event(process, event)
+                )
         return True
 
     def _processes(self) -> list[Process]:
-        return [n.process for n in self.launchers.values() if n.process is not None and not n.process.gone]
+        return [
+            n.process
+            for n in self.launchers.values()
+            if n.process is not None and not n.process.gone
+        ]
 
     def _restorable(self) -> int:
-        """Return the step of the latest checkpoint that this run can resume from, or -1 if there is none."""
+        """Return the step of the latest checkpoint that this run can resume from, or -1 if there is
+        none.
+        """
         spec = lifecycle.run_state_of(self._lifecycle_events).spec
         assert spec is not None
         mine = [step for run, _, step in self.disk if run == spec.run]

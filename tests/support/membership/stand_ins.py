@@ -1,9 +1,10 @@
 """Stub agents and workers: real processes with real connections and heartbeats that do not train.
 
-Run `python tests/support/membership/stand_ins.py '<json>'` with the keys `endpoint`, `job`, `run`, `node` and `workers`
-(a list of names) to start an agent. The agent starts its workers as child processes that die with it and reports their
-states and exits, but does not restart them. Pass `worker` and `incarnation` instead of `workers` to start a single
-worker.
+Run `python tests/support/membership/stand_ins.py
+'<json>'` with the keys `endpoint`, `job`, `run`, `node` and `workers` (a list of names) to start an
+agent. The agent starts its workers as child processes that die with it and reports their states and
+exits, but does not restart them. Pass `worker` and `incarnation` instead of `workers` to start a
+single worker.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ HEARTBEAT_INTERVAL = 0.25
 
 
 async def worker(options: dict[str, Any]) -> None:
-    """Run a stub worker that registers, sends heartbeats, syncs instantly and rejoins after an eviction."""
+    """Run a stub worker that registers, sends heartbeats, syncs instantly and rejoins after an
+    eviction.
+    """
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != options["parent"]:
         return  # The parent died before the parent-death signal was set.
@@ -68,7 +71,10 @@ async def worker(options: dict[str, Any]) -> None:
     def catch_up(ring: int) -> None:
         nonlocal caught_up
         caught_up = True
-        bus.post(options["job"], WorkerCaughtUp(worker=name, incarnation=incarnation, generation=ring, step=1))
+        bus.post(
+            options["job"],
+            WorkerCaughtUp(worker=name, incarnation=incarnation, generation=ring, step=1),
+        )
 
     def on_event(received: Received) -> None:
         nonlocal incarnation, generation, latest
@@ -93,7 +99,12 @@ async def worker(options: dict[str, Any]) -> None:
         await bus.send_heartbeat(
             options["job"],
             WorkerHeartbeat(
-                worker=name, incarnation=incarnation, generation=generation, step=1, committed=1, phase="compute"
+                worker=name,
+                incarnation=incarnation,
+                generation=generation,
+                step=1,
+                committed=1,
+                phase="compute",
             ),
         )
         await asyncio.sleep(HEARTBEAT_INTERVAL)
@@ -121,14 +132,29 @@ async def agent(options: dict[str, Any]) -> None:
     async def watch(name: str) -> None:
         process = processes[name]
         code = await process.wait()
-        bus.post(job, WorkerExited(worker=name, incarnation=incarnation, node=node, pid=process.pid, code=code))
+        bus.post(
+            job,
+            WorkerExited(
+                worker=name, incarnation=incarnation, node=node, pid=process.pid, code=code
+            ),
+        )
 
     watching = []
     for name in options["workers"]:
-        worker_config = {**options, "worker": name, "incarnation": incarnation, "parent": os.getpid()}
+        worker_config = {
+            **options,
+            "worker": name,
+            "incarnation": incarnation,
+            "parent": os.getpid(),
+        }
         worker_config.pop("workers")
-        processes[name] = await asyncio.create_subprocess_exec(sys.executable, __file__, json.dumps(worker_config))
-        bus.post(job, WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=processes[name].pid))
+        processes[name] = await asyncio.create_subprocess_exec(
+            sys.executable, __file__, json.dumps(worker_config)
+        )
+        bus.post(
+            job,
+            WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=processes[name].pid),
+        )
         watching.append(asyncio.create_task(watch(name)))
     while True:
         states = {name: state_of(p.pid) for name, p in processes.items() if p.returncode is None}
@@ -136,7 +162,10 @@ async def agent(options: dict[str, Any]) -> None:
             if (state == "T") != (name in stuck):
                 stuck ^= {name}
                 description = "T stopped" if state == "T" else "R running"
-                bus.post(job, WorkerStuck(worker=name, incarnation=incarnation, node=node, state=description))
+                bus.post(
+                    job,
+                    WorkerStuck(worker=name, incarnation=incarnation, node=node, state=description),
+                )
         await bus.send_heartbeat(job, NodeHeartbeat(node=node, workers=states))
         await asyncio.sleep(HEARTBEAT_INTERVAL)
 
@@ -152,7 +181,9 @@ def state_of(pid: int) -> str:
 class Agent:
     """Context manager that runs a stub agent with its workers and kills them on exit."""
 
-    def __init__(self, endpoint: Endpoint, node: str, count: int = 1, *, incarnation: int = 1) -> None:
+    def __init__(
+        self, endpoint: Endpoint, node: str, count: int = 1, *, incarnation: int = 1
+    ) -> None:
         self.node = node
         self.names = [f"{node}-{i}" for i in range(count)]
         self._config = {

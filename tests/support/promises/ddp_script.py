@@ -32,7 +32,10 @@ for epoch in range(first_epoch, 3):
         optimizer.step()
         step_completed()
     if dist.get_rank() == 0:
-        torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}, checkpoint)
+        torch.save(
+            {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch},
+            checkpoint,
+        )
     dist.barrier()
 
 report(module)

@@ -1,7 +1,7 @@
 """A real ring mode job that the tests of one module share.
 
-The job runs ``ring_script.py`` and takes steps only while a test waits in `RingJob.wait`. It therefore cannot finish
-or run ahead before a fault is injected, however slow the machine is.
+The job runs ``ring_script.py`` and takes steps only while a test waits in `RingJob.wait`. It
+therefore cannot finish or run ahead before a fault is injected, however slow the machine is.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ START = Mark()
 
 def members(world: Json) -> list[Worker]:
     """Return the workers of a ``world.changed`` event, sorted by name."""
-    workers = [Worker(member["worker"], member["node"], member["pid"]) for member in world["members"]]
+    workers = [
+        Worker(member["worker"], member["node"], member["pid"]) for member in world["members"]
+    ]
     return sorted(workers, key=lambda worker: worker.name)
 
 
@@ -70,7 +72,9 @@ def kill(*pids: int) -> None:
 
 
 class RingJob:
-    """Starts the nodes of a job, injects faults, and reads the job's events and the script's records."""
+    """Starts the nodes of a job, injects faults, and reads the job's events and the script's
+    records.
+    """
 
     def __init__(self, sandbox: Sandbox) -> None:
         self.sandbox = sandbox
@@ -81,14 +85,25 @@ class RingJob:
             (sandbox.directory / name).mkdir()
         self._records: list[Json] = []
         self._offsets: dict[Path, int] = {}
-        self._events: dict[tuple[str, int], Json] = {}  # The sample ledger has its own sequence numbers.
+        # The sample ledger has its own sequence numbers.
+        self._events: dict[tuple[str, int], Json] = {}
         self._follower: Command | None = None
         self._timed_out = False
 
     def start_node(self, node: str, *flags: str, epochs: int = ENDLESS, **options: Any) -> Command:
         """Start a launcher. The options are those of `Sandbox.start`."""
         # A worker that a test pauses must not be evicted as stuck.
-        arguments = ("--job", JOB, "--node", node, "--stuck-after", "600", *flags, str(SCRIPT), str(epochs))
+        arguments = (
+            "--job",
+            JOB,
+            "--node",
+            node,
+            "--stuck-after",
+            "600",
+            *flags,
+            str(SCRIPT),
+            str(epochs),
+        )
         self.launchers[node] = self.sandbox.start("run", *arguments, **options)
         return self.launchers[node]
 
@@ -108,7 +123,9 @@ class RingJob:
     def read_events(self) -> None:
         """Read the whole event log of a job that has ended."""
         self.stop_following()
-        self._events = {(row["event"]["kind"], row["seq"]): row["event"] for row in self.json("events")}
+        self._events = {
+            (row["event"]["kind"], row["seq"]): row["event"] for row in self.json("events")
+        }
 
     # Observations
 
@@ -119,7 +136,9 @@ class RingJob:
     def events(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
         """Return the events of one kind whose fields have the given values."""
         later = (event for key, event in self._events.items() if key not in since.events)
-        return [event for event in later if event["kind"] == kind and fields.items() <= event.items()]
+        return [
+            event for event in later if event["kind"] == kind and fields.items() <= event.items()
+        ]
 
     def records(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
         """Return the script's records of one kind whose fields have the given values."""
@@ -143,7 +162,10 @@ class RingJob:
     # Progress
 
     def wait(self, condition: Callable[[], T | None], what: str) -> T:
-        """Let the job take steps, one at a time, until the condition returns a true value. Return that value."""
+        """Let the job take steps, one at a time, until the condition returns a true value.
+
+        Return that value.
+        """
         assert not self._timed_out, "an earlier test of this job timed out"
         deadline = time.monotonic() + TIMEOUT
         while time.monotonic() < deadline:
@@ -151,7 +173,9 @@ class RingJob:
             self._refresh()
             if value := condition():
                 return value
-            assert not outcomes, "\n".join([f"all programs exited while the test was waiting for: {what}", *outcomes])
+            assert not outcomes, "\n".join(
+                [f"all programs exited while the test was waiting for: {what}", *outcomes]
+            )
             completed = max((record["step"] + 1 for record in self.steps()), default=0)
             os.truncate(self._gate, max(completed + 1, self._gate.stat().st_size))
             time.sleep(0.12)
@@ -165,10 +189,16 @@ class RingJob:
     def wait_for_steps(self, workers: Collection[Worker]) -> None:
         """Wait until each of the workers has completed three more steps."""
         since = self.mark()
-        self.wait(lambda: all(len(self.steps(since, pid=each.pid)) >= 3 for each in workers), f"steps of {workers}")
+        self.wait(
+            lambda: all(len(self.steps(since, pid=each.pid)) >= 3 for each in workers),
+            f"steps of {workers}",
+        )
 
     def wait_for_ring(self, size: int) -> list[Worker]:
-        """Wait until the ring has this size and each member has computed in three more steps. Return the members."""
+        """Wait until the ring has this size and each member has computed in three more steps.
+
+        Return the members.
+        """
         since = self.mark()
 
         def training_members() -> list[Worker] | None:
@@ -210,10 +240,15 @@ class RingJob:
 
     @contextlib.contextmanager
     def paused(self, worker: Worker) -> Iterator[int]:
-        """Pause a worker in a micro-batch, so that the current step cannot be committed. Yield the step's index."""
+        """Pause a worker in a micro-batch, so that the current step cannot be committed.
+
+        Yield the step's index.
+        """
         since = self.mark()
         with self.fault("pause", worker.name):
-            yield self.wait(lambda: self.records("paused", since, pid=worker.pid), f"{worker} to pause")[0]["step"]
+            yield self.wait(
+                lambda: self.records("paused", since, pid=worker.pid), f"{worker} to pause"
+            )[0]["step"]
 
     def kill_during_step(self, *victims: Worker) -> int:
         """Kill workers in the middle of a step, and return the step's index."""
@@ -224,20 +259,39 @@ class RingJob:
     def kill_node(self, node: str) -> None:
         """Kill a launcher and all its descendants."""
         launcher = self.launchers[node]
-        kill(launcher.pid, *(child.pid for child in psutil.Process(launcher.pid).children(recursive=True)))
+        kill(
+            launcher.pid,
+            *(child.pid for child in psutil.Process(launcher.pid).children(recursive=True)),
+        )
         launcher.wait()
 
     # Assertions
 
-    def assert_bitwise_identical(self, since: Mark = START, *, corrupted: Worker | None = None) -> None:
-        """Assert that every step gave the weights of the plain loop, in every process except a corrupted one."""
+    def assert_bitwise_identical(
+        self, since: Mark = START, *, corrupted: Worker | None = None
+    ) -> None:
+        """Assert that every step gave the weights of the plain loop, in every process except a
+        corrupted one.
+        """
         self._refresh()
-        steps = [record for record in self.steps(since) if corrupted is None or record["pid"] != corrupted.pid]
+        steps = [
+            record
+            for record in self.steps(since)
+            if corrupted is None or record["pid"] != corrupted.pid
+        ]
         assert steps
-        assert [record for record in steps if record["digest"] != self.reference.digest_after(record["step"])] == []
+        assert [
+            record
+            for record in steps
+            if record["digest"] != self.reference.digest_after(record["step"])
+        ] == []
 
-    def assert_nothing_lost(self, since: Mark, survivors: Collection[Worker], corrupted: Worker | None = None) -> None:
-        """Assert that the surviving processes are still training, and have neither repeated nor skipped a step."""
+    def assert_nothing_lost(
+        self, since: Mark, survivors: Collection[Worker], corrupted: Worker | None = None
+    ) -> None:
+        """Assert that the surviving processes are still training, and have neither repeated nor
+        skipped a step.
+        """
         self.wait_for_steps(survivors)
         for survivor in survivors:
             indices = [record["step"] for record in self.steps(since, pid=survivor.pid)]

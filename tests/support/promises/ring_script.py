@@ -1,7 +1,10 @@
-"""A ring mode script whose progress and faults a test controls through files. The argument is the number of epochs.
+"""A ring mode script whose progress and faults a test controls through files.
+
+The argument is the number of epochs.
 
 * A step starts only if its index is less than the size of the file ``gate``.
-* The file ``faults/<fault>.<target>`` activates a fault. The target is a worker ID unless stated otherwise below.
+* The file ``faults/<fault>.<target>`` activates a fault. The target is a worker ID unless stated
+  otherwise below.
 * Each process appends a line to ``records/<pid>`` when it completes a step or pauses.
 """
 
@@ -69,7 +72,9 @@ data, model, optimizer = build()
 state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
     state.sync_point = SyncPoint(ring.id)
-    for step in ring.steps(data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=int(sys.argv[1]), seed=SEED):
+    for step in ring.steps(
+        data, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=int(sys.argv[1]), seed=SEED
+    ):
         while step.index >= Path("gate").stat().st_size:
             time.sleep(0.02)
         micro_batches = 0
@@ -86,4 +91,10 @@ with reknit.join(state) as ring:
             optimizer.param_groups[0]["lr"] = 0.1
         optimizer.step()
         weights = digest(model.state_dict())
-        record("step", step=step.index, generation=step.generation, micro_batches=micro_batches, digest=weights)
+        record(
+            "step",
+            step=step.index,
+            generation=step.generation,
+            micro_batches=micro_batches,
+            digest=weights,
+        )

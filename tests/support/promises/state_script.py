@@ -1,6 +1,7 @@
 """A DDP script that declares its state with `reknit.State` and saves no checkpoint of its own.
 
-With WITHOUT_STATE in the environment, it is a plain DDP script. The model is assigned after `State` is created.
+With WITHOUT_STATE in the environment, it is a plain DDP script. The model is assigned after `State`
+is created.
 """
 
 import os

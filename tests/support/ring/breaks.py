@@ -1,4 +1,5 @@
-"""Fault scenarios for an in-process ring, with proxied workers, a minimal membership service and invariants.
+"""Fault scenarios for an in-process ring, with proxied workers, a minimal membership service and
+invariants.
 
 Example:
 
@@ -6,8 +7,9 @@ Example:
         scenario.at(lambda m: m.what == "FINAL", scenario.kills("b"))
         scenario.play()
 
-`play` checks that all survivors finish with the result of a failure-free run, that no worker skips or repeats a step or
-computes a slot twice, and that the sample ledger contains each step once with all its slots.
+`play` checks that all survivors finish with the result of a failure-free run, that no worker skips
+or repeats a step or computes a slot twice, and that the sample ledger contains each step once with
+all its slots.
 """
 
 from __future__ import annotations
@@ -31,7 +33,10 @@ SLOTS, TOTAL = 8, 5
 REBUILD_DELAY = 0.01
 """Delay in seconds before the ring is rebuilt after a link failure without a death."""
 EVICT_DELAY = 0.03
-"""Delay in seconds before an unresponsive host is evicted. The real delay is longer, which the ring cannot tell."""
+"""Delay in seconds before an unresponsive host is evicted.
+
+The real delay is longer, which the ring cannot tell.
+"""
 
 
 def record(what: str, seconds: float, **more: Any) -> None:
@@ -94,13 +99,18 @@ class Scenario:
         self._faults: list[tuple[Callable[[Message], bool], Callable[[Message], Break | None]]] = []
         self._over = threading.Event()
         self._members: list[str] = []
-        self._membership_thread = threading.Thread(target=self._run_membership, name="clerk", daemon=True)
+        self._membership_thread = threading.Thread(
+            target=self._run_membership, name="clerk", daemon=True
+        )
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self._over.set()
         if self._membership_thread.ident is not None:
@@ -113,7 +123,10 @@ class Scenario:
     # Faults
 
     def at(self, when: Callable[[Message], bool], what: Callable[[Message], Break | None]) -> None:
-        """Inject a fault at the first message that matches `when`. Several faults trigger in the order added."""
+        """Inject a fault at the first message that matches `when`.
+
+        Several faults trigger in the order added.
+        """
         self._faults.append((when, what))
 
     def _rule(self, message: Message) -> Break | None:
@@ -126,24 +139,38 @@ class Scenario:
         self.broke.append((message, time.monotonic()))
         return what(message)
 
-    def kills(self, *victims: str, at: float = 0.5, how: str = "reset") -> Callable[[Message], Break]:
-        """Return a fault that kills `victims` after the fraction `at` of the message has been delivered."""
+    def kills(
+        self, *victims: str, at: float = 0.5, how: str = "reset"
+    ) -> Callable[[Message], Break]:
+        """Return a fault that kills `victims` after the fraction `at` of the message has been
+        delivered.
+        """
 
         def inject(message: Message) -> Break:
             names = [self._resolve(v, message) for v in victims]
             self.dead.update(names)
-            self.history.append(f"{names} die after {int(at * message.size)} of {message.size} bytes")
+            self.history.append(
+                f"{names} die after {int(at * message.size)} of {message.size} bytes"
+            )
             touched = set(names) & {message.sender, message.to}
-            return Break(int(at * message.size), functools.partial(self._kill, names), how if touched else "pass")
+            return Break(
+                int(at * message.size),
+                functools.partial(self._kill, names),
+                how if touched else "pass",
+            )
 
         return inject
 
     def resets(self, at: float = 0.5, how: str = "reset") -> Callable[[Message], Break]:
-        """Return a fault that breaks the connection in the middle of a message without killing a worker."""
+        """Return a fault that breaks the connection in the middle of a message without killing a
+        worker.
+        """
         return lambda message: Break(int(at * message.size), _nothing, how)
 
     def silences(self, victim: str, at: float = 0.5) -> Callable[[Message], Break]:
-        """Return a fault that drops all traffic to and from a worker, as if its host had lost power."""
+        """Return a fault that drops all traffic to and from a worker, as if its host had lost
+        power.
+        """
 
         def inject(message: Message) -> Break:
             name = self._resolve(victim, message)
@@ -167,15 +194,21 @@ class Scenario:
         return lambda message: Break(0, _nothing, "pass", data)
 
     def flips(self, part: float) -> Callable[[Message], Break]:
-        """Return a fault that flips one bit of a message, simulating corruption that TCP's checksum misses."""
+        """Return a fault that flips one bit of a message, simulating corruption that TCP's checksum
+        misses.
+        """
         return lambda message: Break(0, _nothing, "pass", flip=int(part * (message.size - 1)))
 
     def _resolve(self, victim: str, message: Message) -> str:
         """Resolve `sender`, `to`, `other` (any third worker) or a worker name to a worker name."""
-        others = [n for n in self._members if n not in (message.sender, message.to) and n not in self.dead]
-        return {"sender": message.sender, "to": message.to, "other": others[0] if others else message.to}.get(
-            victim, victim
-        )
+        others = [
+            n for n in self._members if n not in (message.sender, message.to) and n not in self.dead
+        ]
+        return {
+            "sender": message.sender,
+            "to": message.to,
+            "other": others[0] if others else message.to,
+        }.get(victim, victim)
 
     def _kill(self, names: Sequence[str]) -> None:
         # Kill concurrently, so that no victim observes the death of another.
@@ -193,18 +226,30 @@ class Scenario:
             workers = self.rings.workers
             # A worker that finished before receiving this generation does not take part in it.
             now = self.rings.generation
-            left = {n for n in self._members if workers[n].outcome and workers[n].driver.state.generation < now}
+            left = {
+                n
+                for n in self._members
+                if workers[n].outcome and workers[n].driver.state.generation < now
+            }
             gone = {n for n in self._members if workers[n].outcome == "killed"} | left
             broken = bool(gone) or self._broken() or bool(self.unresponsive & set(self._members))
             if not broken:
                 since = None
                 continue
             since = since or time.monotonic()
-            wait = 0.0 if gone else EVICT_DELAY if self.unresponsive & set(self._members) else REBUILD_DELAY
+            wait = (
+                0.0
+                if gone
+                else EVICT_DELAY
+                if self.unresponsive & set(self._members)
+                else REBUILD_DELAY
+            )
             if time.monotonic() - since >= wait and not self._finished():
                 self.out |= gone | (self.unresponsive & set(self._members))
                 # As in the real service, finished workers are not included in the next generation.
-                self._world([n for n in self._members if n not in self.out and not workers[n].outcome])
+                self._world(
+                    [n for n in self._members if n not in self.out and not workers[n].outcome]
+                )
                 since = None
 
     def _broken(self) -> bool:
@@ -237,7 +282,9 @@ class Scenario:
         """
         due = len(self._faults) if least is None else least
         for name in self.names:
-            self.rings.add(Wired(name, self.wires, slots=SLOTS, total=self.total, seed=self.seeds[name]))
+            self.rings.add(
+                Wired(name, self.wires, slots=SLOTS, total=self.total, seed=self.seeds[name])
+            )
         self._world(self.names)
         self._membership_thread.start()
         try:
@@ -257,21 +304,30 @@ class Scenario:
                 if worker.error is not None and worker.name not in self.dead | self.unresponsive:
                     raise worker.error
             if self.broke and len(self.recovery_times) < len(self.broke):
-                here = [self.rings.workers[n] for n in self._members if n not in self.dead | self.unresponsive]
+                here = [
+                    self.rings.workers[n]
+                    for n in self._members
+                    if n not in self.dead | self.unresponsive
+                ]
                 after = max((w.driver.state.step for w in here), default=0)
                 step = max(step, min((w.driver.state.step for w in here), default=0))
                 if (
                     here
-                    and min(w.driver.state.step for w in here) > self.broke[len(self.recovery_times)][0].step
+                    and min(w.driver.state.step for w in here)
+                    > self.broke[len(self.recovery_times)][0].step
                     and after
                 ):
-                    self.recovery_times.append(time.monotonic() - self.broke[len(self.recovery_times)][1])
+                    self.recovery_times.append(
+                        time.monotonic() - self.broke[len(self.recovery_times)][1]
+                    )
             if time.monotonic() > deadline:
                 raise AssertionError("the scenario timed out")
             time.sleep(0.001)
 
     def _check(self) -> None:
-        left = [w for w in self.rings.workers.values() if w.name not in self.dead | self.unresponsive]
+        left = [
+            w for w in self.rings.workers.values() if w.name not in self.dead | self.unresponsive
+        ]
         assert left, "no worker survived"
         for worker in left:
             assert worker.error is None, worker.error
@@ -279,11 +335,15 @@ class Scenario:
             # A worker that synced its state from a peer skips the steps included in that state.
             synced = any(t.startswith("load") for t in worker.trail)
             steps = worker.applied if synced else list(range(self.total))
-            assert worker.applied == steps == sorted(set(steps)), f"{worker.name} applied {worker.applied}"
+            assert worker.applied == steps == sorted(set(steps)), (
+                f"{worker.name} applied {worker.applied}"
+            )
             copies = [int(t.split()[1]) - 1 for t in worker.trail if t.startswith("load")]
             last = max([*steps, *copies])  # The state can be copied after the last step.
             assert last == self.total - 1, f"{worker.name} ended with step {last}"
-            assert len(worker.computed) == len(set(worker.computed)), f"{worker.name} computed a slot twice"
+            assert len(worker.computed) == len(set(worker.computed)), (
+                f"{worker.name} computed a slot twice"
+            )
         # After a death before the first step, another worker's initial weights may be used.
         digests = {baseline(seed, self.total) for seed in set(self.seeds.values())}
         found = {w.name: w.digest for w in left}
@@ -296,9 +356,13 @@ class Scenario:
         for worker in self.rings.workers.values():
             for entry in worker.sink.records:
                 for step in range(entry.first, entry.last + 1):
-                    assert covers(entry.ranges, SLOTS), f"step {step} without all slots: {entry.ranges}"
+                    assert covers(entry.ranges, SLOTS), (
+                        f"step {step} without all slots: {entry.ranges}"
+                    )
                     before = steps.setdefault(step, entry.ranges)
-                    assert before == entry.ranges, f"step {step} was committed twice: {before}, {entry.ranges}"
+                    assert before == entry.ranges, (
+                        f"step {step} was committed twice: {before}, {entry.ranges}"
+                    )
         assert sorted(steps) == list(range(self.total)), f"the ledger has steps {sorted(steps)}"
 
 

@@ -31,22 +31,38 @@ def exchange(
 ) -> RingDriver:
     """Create a ring driver for a fake worker.
 
-    `used` returns the number of non-empty slots in a step (default: all). Other keywords override fields of the worker
-    context.
+    `used` returns the number of non-empty slots in a step (default: all). Other keywords override
+    fields of the worker context.
     """
     schedule = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
     return RingDriver(
-        context(worker, **overrides), sink or EventSink(), schedule, shape, evaluate_loss=evaluate_loss, shared=shared
+        context(worker, **overrides),
+        sink or EventSink(),
+        schedule,
+        shape,
+        evaluate_loss=evaluate_loss,
+        shared=shared,
     )
 
 
-def intercept(driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]) -> None:
-    """Call `before` with each event of this type before the protocol receives it. It may return a replacement."""
+def intercept(
+    driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]
+) -> None:
+    """Call `before` with each event of this type before the protocol receives it.
+
+    It may return a replacement.
+    """
     send = driver.send
     driver.send = lambda event: send((before(event) or event) if isinstance(event, kind) else event)
 
 
 def context(worker: str, **overrides: object) -> WorkerContext:
     """Create the context of a worker that has its own node."""
-    values = {"job": "job", "run": "run", "node": worker, "incarnation": 1, "secret": SECRET} | overrides
+    values = {
+        "job": "job",
+        "run": "run",
+        "node": worker,
+        "incarnation": 1,
+        "secret": SECRET,
+    } | overrides
     return WorkerContext(endpoint=Endpoint(url="nats://nowhere"), worker=worker, **values)

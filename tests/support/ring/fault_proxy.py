@@ -1,4 +1,6 @@
-"""A threaded TCP proxy that resets, stalls or corrupts the data that a member sends to its clients."""
+"""A threaded TCP proxy that resets, stalls or corrupts the data that a member sends to its
+clients.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ class FaultProxy:
 
     Attributes:
         member: The member with the proxy's address. Give this to clients.
-        flip_at: Offset of a reply byte to corrupt once, or -1. The handshake takes fewer than 400 bytes.
+        flip_at: Offset of a reply byte to corrupt once, or -1. The handshake takes fewer than 400
+            bytes.
         stop_at: Number of reply bytes after which forwarding stalls, or -1 for no limit.
         passed: Largest number of reply bytes forwarded on any connection.
         flipped: Whether a byte has been corrupted.
@@ -27,7 +30,9 @@ class FaultProxy:
     def __init__(self, member: Member) -> None:
         self._target = member.address.rpartition(":")
         self._server = socket.create_server(("127.0.0.1", 0))
-        self.member = msgspec.structs.replace(member, address=f"127.0.0.1:{self._server.getsockname()[1]}")
+        self.member = msgspec.structs.replace(
+            member, address=f"127.0.0.1:{self._server.getsockname()[1]}"
+        )
         self.flip_at = -1
         self.stop_at = -1
         self.passed = 0

@@ -1,7 +1,8 @@
 """A fake run without a ring, for testing how joining workers catch up.
 
-Members commit the same results in lockstep. Each result is a function of its step, so `ReferenceRun` knows the correct
-weights at every step. The sockets, threads, drivers, catch-up client and servers are real.
+Members commit the same results in lockstep. Each result is a function of its step, so
+`ReferenceRun` knows the correct weights at every step. The sockets, threads, drivers, catch-up
+client and servers are real.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ TOTAL = 1_000_000
 
 
 class ReferenceRun:
-    """The expected results, rolling hashes and weights of every step. The order of updates affects the weights.
+    """The expected results, rolling hashes and weights of every step.
+
+    The order of updates affects the weights.
 
     Args:
         floats: Number of floats in a result and in the weights.
@@ -59,7 +62,9 @@ class ReferenceRun:
         with self._lock:
             while len(self.chains) <= step:
                 result = self.result(len(self.chains) - 1)
-                self.chains.append(flat_layout.rolling_hash(self.chains[-1], self.shape, result.view(np.uint8)))
+                self.chains.append(
+                    flat_layout.rolling_hash(self.chains[-1], self.shape, result.view(np.uint8))
+                )
                 self._weights = self.apply(self._weights, result)
                 self.digests.append(digest(self._weights))
 
@@ -73,7 +78,9 @@ class ReferenceRun:
     def committed(self, step: int) -> Committed:
         self.until(step + 1)
         owners = (Range(worker="nobody", first=0, end=1),)
-        return Committed(step, 1, owners, StepDecision(owners, chain=self.chains[step]), self.chains[step + 1], 0)
+        return Committed(
+            step, 1, owners, StepDecision(owners, chain=self.chains[step]), self.chains[step + 1], 0
+        )
 
 
 def digest(weights: np.ndarray) -> str:
@@ -81,10 +88,17 @@ def digest(weights: np.ndarray) -> str:
 
 
 class Script:
-    """A fake training thread that applies results, loads and copies state, and checks the weights at every step."""
+    """A fake training thread that applies results, loads and copies state, and checks the weights
+    at every step.
+    """
 
     def __init__(
-        self, name: str, reference: ReferenceRun, *, pace: float = 0.0, weights: np.ndarray | None = None
+        self,
+        name: str,
+        reference: ReferenceRun,
+        *,
+        pace: float = 0.0,
+        weights: np.ndarray | None = None,
     ) -> None:
         self.name = name
         self.reference = reference
@@ -137,7 +151,13 @@ class Script:
         driver = self.driver
         driver.send(ev.CopyStarted(step))
         self.copied.append(step)
-        copy = StateCopy(step, self.reference.chains[step], b"layout", memoryview(self.weights.tobytes()), b"ledger")
+        copy = StateCopy(
+            step,
+            self.reference.chains[step],
+            b"layout",
+            memoryview(self.weights.tobytes()),
+            b"ledger",
+        )
         driver.send(ev.CopyFinished(self.corrupt(copy)))
 
     def _check(self, step: int) -> None:
@@ -154,7 +174,9 @@ class Script:
 
 
 class FakeMember(Script):
-    """A fake member that applies the results given to `complete` and serves them and its state to joining workers."""
+    """A fake member that applies the results given to `complete` and serves them and its state to
+    joining workers.
+    """
 
     def __init__(
         self,
@@ -180,7 +202,9 @@ class FakeMember(Script):
 
     @property
     def member(self) -> Member:
-        return Member(worker=self.name, incarnation=1, node=self.name, pid=0, address=self.listener.address)
+        return Member(
+            worker=self.name, incarnation=1, node=self.name, pid=0, address=self.listener.address
+        )
 
     def complete(self, step: int) -> None:
         buffer = self.driver.pool.take()
@@ -191,7 +215,11 @@ class FakeMember(Script):
 
     def wait_for(self, step: int) -> None:
         """Wait until the script has applied everything before `step`."""
-        wait_until(lambda: self.driver.state.training_step == step or self.error or self.driver.state.closed)
+        wait_until(
+            lambda: (
+                self.driver.state.training_step == step or self.error or self.driver.state.closed
+            )
+        )
         assert self.error is None, self.error
 
     def close(self) -> None:
@@ -205,12 +233,21 @@ class FakeJoiningWorker(Script):
     """A fake joining worker with a real catch-up client."""
 
     def __init__(
-        self, name: str, reference: ReferenceRun, *, pace: float = 0.0, limit: BacklogLimit | None = None
+        self,
+        name: str,
+        reference: ReferenceRun,
+        *,
+        pace: float = 0.0,
+        limit: BacklogLimit | None = None,
     ) -> None:
         super().__init__(name, reference, pace=pace, weights=np.zeros(reference.floats, np.float32))
         self.received: list[int] = []
         self.client = CatchUpClient(self.driver, limit=limit or BacklogLimit(1 << 30))
-        intercept(self.driver, ev.CatchUpResultReceived, lambda event: self.received.append(event.result.commit.step))
+        intercept(
+            self.driver,
+            ev.CatchUpResultReceived,
+            lambda event: self.received.append(event.result.commit.step),
+        )
         self.thread.start()
 
     @property
@@ -233,10 +270,17 @@ class FakeJoiningWorker(Script):
 
 
 class FakeRun:
-    """Members that run in lockstep. `go` runs them on a background thread, and `halt` stops them between steps."""
+    """Members that run in lockstep.
+
+    `go` runs them on a background thread, and `halt` stops them between steps.
+    """
 
     def __init__(
-        self, names: Sequence[str], reference: ReferenceRun | None = None, *, limit: BacklogLimit | None = None
+        self,
+        names: Sequence[str],
+        reference: ReferenceRun | None = None,
+        *,
+        limit: BacklogLimit | None = None,
     ) -> None:
         self.reference = reference or ReferenceRun()
         self.members = {name: FakeMember(name, self.reference, limit=limit) for name in names}
@@ -251,7 +295,9 @@ class FakeRun:
 
     def world(self, *more: Member) -> WorldChanged:
         members = (*(m.member for m in self.members.values()), *more)
-        return WorldChanged(generation=self.generation, run="run", status="running", members=members)
+        return WorldChanged(
+            generation=self.generation, run="run", status="running", members=members
+        )
 
     def advance(self, steps: int = 1) -> None:
         """Run `steps` steps, waiting for all members to apply each one, and then pause."""
@@ -312,17 +358,24 @@ class FakeRun:
         return made
 
     def follow(self, joining_worker: FakeJoiningWorker, held: int | None = None) -> None:
-        joining_worker.client.follow([m.member for m in self.members.values()], self.generation, held)
+        joining_worker.client.follow(
+            [m.member for m in self.members.values()], self.generation, held
+        )
 
     def world_with(self, joining_worker: FakeJoiningWorker) -> None:
         """Switch all members to a new generation that includes the joining worker."""
         self.generation += 1
-        me = Member(worker=joining_worker.name, incarnation=1, node="c", pid=0, address="127.0.0.1:1")
+        me = Member(
+            worker=joining_worker.name, incarnation=1, node="c", pid=0, address="127.0.0.1:1"
+        )
         for member in self.members.values():
             member.catch_up_server.serving(self.world(me))
 
     def ended(
-        self, joining_worker: FakeJoiningWorker, generation: int = 0, moved: Callable[[], bool] = lambda: False
+        self,
+        joining_worker: FakeJoiningWorker,
+        generation: int = 0,
+        moved: Callable[[], bool] = lambda: False,
     ) -> bool:
         """Wait for the end of the joining worker's catch-up stream, as its ring thread does."""
         members = [m.member for m in self.members.values()]
@@ -342,7 +395,9 @@ class FakeRun:
         try:
             wait_until(reached)
         except AssertionError as error:
-            raise AssertionError(f"{error}; at {joining_worker.at} of {step}: {joining_worker.failures}") from None
+            raise AssertionError(
+                f"{error}; at {joining_worker.at} of {step}: {joining_worker.failures}"
+            ) from None
 
     def close(self) -> None:
         self._running = False

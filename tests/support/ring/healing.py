@@ -39,7 +39,12 @@ class RecoveringRing:
 
     def events(self, kind: type) -> list[Any]:
         workers = list(self.rings.workers.values())
-        return [event for worker in workers for event in list(worker.sink.events) if isinstance(event, kind)]
+        return [
+            event
+            for worker in workers
+            for event in list(worker.sink.events)
+            if isinstance(event, kind)
+        ]
 
     def finish(self) -> list[str]:
         return self.rings.finish(self.names)
@@ -70,7 +75,10 @@ def go_slowly(*workers: FakeWorker) -> None:
 
 
 def corrupt(worker: FakeWorker, when: str, step: int, *, what: str = "weights") -> list[int]:
-    """Flip one bit in the worker at phase `when` of `step`. The returned list receives the step after the flip."""
+    """Flip one bit in the worker at phase `when` of `step`.
+
+    The returned list receives the step after the flip.
+    """
     done: list[int] = []
 
     def on_phase(now: str, at: int) -> None:

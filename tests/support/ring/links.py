@@ -17,7 +17,9 @@ def linked(*, share_memory: bool) -> tuple[Link, Link]:
     arrived = threading.Event()
     listener = Listener("job", "b", "secret", "127.0.0.1", arrived.set)
     hello = Hello("job", "ring", GENERATION, "a", 1, "b")
-    left = connect_next(listener.address, hello, "secret", lambda: None, lambda: False, share_memory=share_memory)
+    left = connect_next(
+        listener.address, hello, "secret", lambda: None, lambda: False, share_memory=share_memory
+    )
     right = accept_previous(
         listener,
         GENERATION,

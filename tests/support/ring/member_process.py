@@ -1,7 +1,7 @@
 """Runs a fake member in its own process, committing one step for each line on stdin.
 
-Usage: `python -m support.ring.member_process <name> <floats>`. Prints the member's address, and then its step after
-each line.
+Usage: `python -m support.ring.member_process <name> <floats>`. Prints the member's address, and
+then its step after each line.
 """
 
 from __future__ import annotations

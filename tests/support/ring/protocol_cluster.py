@@ -1,8 +1,10 @@
-"""Runs several real `RingProtocol` machines against a simulated network, membership service and training script.
+"""Runs several real `RingProtocol` machines against a simulated network, membership service and
+training script.
 
-Each thread of a worker is a generator, and a seeded scheduler picks the next one, so a seed reproduces a history. A
-thread that waits for the protocol only runs again after a `Wake` effect, so a missing wakeup appears as a deadlock.
-A gradient is the tuple (step, slot, weights), and a result is the tuple of all gradients that were added.
+Each thread of a worker is a generator, and a seeded scheduler picks the next one, so a seed
+reproduces a history. A thread that waits for the protocol only runs again after a `Wake` effect, so
+a missing wakeup appears as a deadlock. A gradient is the tuple (step, slot, weights), and a result
+is the tuple of all gradients that were added.
 """
 
 from __future__ import annotations
@@ -44,7 +46,8 @@ def _always() -> bool:
 
 
 def _digest(value: object) -> int:
-    return hash(value) % (1 << 61) + 1  # The hash of a tuple of integers is the same in every process.
+    # The hash of a tuple of integers is the same in every process.
+    return hash(value) % (1 << 61) + 1
 
 
 def _reference() -> list[int]:
@@ -84,13 +87,18 @@ class Worker:
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
-        config = Config(run="run", worker=name, node=name, slots=SLOTS, exact_gradients=cluster.exact_gradients)
-        self.state = RingProtocol(config, DataQueries(lambda _: SLOTS), SHAPE, incarnation=1, total=STEPS, now=0)
+        config = Config(
+            run="run", worker=name, node=name, slots=SLOTS, exact_gradients=cluster.exact_gradients
+        )
+        self.state = RingProtocol(
+            config, DataQueries(lambda _: SLOTS), SHAPE, incarnation=1, total=STEPS, now=0
+        )
         self.weights, self.chain = INITIAL_WEIGHTS, 0
         self.outcome = ""
         self.operation: op.Operation | None = None
         self.inbox: collections.deque[ev.Event] = collections.deque()
-        self.last_commit: tuple[int, int, _Endpoint] | None = None  # The step, the incarnation and the links.
+        # The step, the incarnation and the links.
+        self.last_commit: tuple[int, int, _Endpoint] | None = None
         self.loads = self.wakes = 0
         self.streams: dict[str, _Stream] = {}
         self.served: WorldChanged | None = None
@@ -100,13 +108,21 @@ class Worker:
         self._ring: list[str] = []
         self._previous = self.links
         self.send(ev.Initialized(INITIAL_WEIGHTS))
-        for kind, thread in ("training", self._train()), ("ring", self._run_ring()), ("bus", self._receive_events()):
+        for kind, thread in (
+            ("training", self._train()),
+            ("ring", self._run_ring()),
+            ("bus", self._receive_events()),
+        ):
             self._start(kind, thread)
 
     @property
     def member(self) -> Member:
         return Member(
-            worker=self.name, incarnation=self.state.membership.incarnation, node=self.name, pid=0, address=""
+            worker=self.name,
+            incarnation=self.state.membership.incarnation,
+            node=self.name,
+            pid=0,
+            address="",
         )
 
     def exit(self, outcome: str) -> None:
@@ -136,7 +152,9 @@ class Worker:
                 case op.Commit(result):
                     in_ring = not self.state.joining.catching_up
                     self.last_commit = (
-                        (result.commit.step, self.state.membership.incarnation, self.links) if in_ring else None
+                        (result.commit.step, self.state.membership.incarnation, self.links)
+                        if in_ring
+                        else None
                     )
                     self.cluster.check_commit(self, result)
                     for stream in self.streams.values():
@@ -177,20 +195,30 @@ class Worker:
             case tasks.Compute(step, slot) | tasks.Audit(step, slot):
                 gradient = step, slot, self.weights
                 if self.state.audit.covers(step, slot):
-                    self.send(self.cluster.tamper(self.name, ev.SlotAudited(step, slot, 1, _digest(gradient))))
+                    self.send(
+                        self.cluster.tamper(
+                            self.name, ev.SlotAudited(step, slot, 1, _digest(gradient))
+                        )
+                    )
                 if isinstance(task, tasks.Compute):
                     self.cluster.check_compute(self, step, slot)
-                    self.send(ev.SlotsComputed(step, SlotSum(slot, slot + 1, gradient), urgent=False))
+                    self.send(
+                        ev.SlotsComputed(step, SlotSum(slot, slot + 1, gradient), urgent=False)
+                    )
             case tasks.Verify(step):
                 self.send(ev.DigestComputed(step, self.weights))
             case tasks.Apply(step, result):
-                assert not result.released or self.state.joining.syncing, "a result was released before it was applied"
+                assert not result.released or self.state.joining.syncing, (
+                    "a result was released before it was applied"
+                )
                 assert self.weights == WEIGHTS[step], "a result was applied to the wrong weights"
                 self.weights, self.chain = _digest(result.buffer), result.commit.chain
                 self.send(ev.StepStarted(step + 1))
             case tasks.Copy(step):
                 self.send(ev.CopyStarted(step))
-                self.send(ev.CopyFinished(tasks.StateCopy(step, self.chain, b"", self.weights, b"")))
+                self.send(
+                    ev.CopyFinished(tasks.StateCopy(step, self.chain, b"", self.weights, b""))
+                )
             case tasks.Load(copy):
                 self.weights, self.chain, self.loads = copy.memory, copy.chain, self.loads + 1
                 self.send(ev.StateLoaded(copy.step))
@@ -259,7 +287,9 @@ class Worker:
             case op.StoreLedger():
                 return ev.LedgerStored()
             case op.GatherFinalDigests(rank, size, weights, state):
-                return ev.FinalDigestsReceived((yield from self._all_gather(rank, size, (weights, state))))
+                return ev.FinalDigestsReceived(
+                    (yield from self._all_gather(rank, size, (weights, state)))
+                )
             case op.SendGoodbye():
                 self._transmit("goodbye")
                 if not self.state.log.interrupted:
@@ -315,7 +345,9 @@ class Worker:
             total, earlier = (yield from self._receive()) if where.place else ((), None)
             sums = yield from self._wait(state.stepping.computed_slots, in_ring=True)
             total += tuple(item.buffer for item in sums)
-            requests = yield from self._wait(lambda: state.step_requests(self._observations(), 0), in_ring=True)
+            requests = yield from self._wait(
+                lambda: state.step_requests(self._observations(), 0), in_ring=True
+            )
             if earlier is not None:
                 assert earlier.chain == requests.chain, "the members have different histories"
                 requests = merge(earlier, requests)
@@ -337,13 +369,21 @@ class Worker:
     # ---------------------------------------------------------------------------------------------- State transfer
 
     def _observations(self) -> Observations:
-        clients = (self.cluster.workers[name] for name, stream in self.streams.items() if not stream.end)
+        clients = (
+            self.cluster.workers[name] for name, stream in self.streams.items() if not stream.end
+        )
         return Observations(open_streams=sum(not client.outcome for client in clients))
 
     def _sources(self) -> list[Worker]:
         assert self.state.membership.world is not None
-        members = (self.cluster.workers[member.worker] for member in self.state.membership.world.members)
-        return [w for w in members if w is not self and not w.outcome and Status(w.state).can_serve_catch_up]
+        members = (
+            self.cluster.workers[member.worker] for member in self.state.membership.world.members
+        )
+        return [
+            w
+            for w in members
+            if w is not self and not w.outcome and Status(w.state).can_serve_catch_up
+        ]
 
     def _fetch(self, min_step: int) -> Thread:
         while self.state.joining.syncing and self.state.joining.pending_load is None:
@@ -353,7 +393,11 @@ class Worker:
             yield lambda r=request, s=source: r.copy or s not in self._sources()
             source.send(ev.CopyRequestWithdrawn(request))
             if (copy := request.copy) is not None:
-                yield lambda step=copy.step: not self.state.joining.catching_up or self.state.log.step >= step
+                yield (
+                    lambda step=copy.step: (
+                        not self.state.joining.catching_up or self.state.log.step >= step
+                    )
+                )
                 self.send(ev.StateReceived(copy))
 
     def _catch_up(self, *, needs_copy: bool) -> Thread:
@@ -393,10 +437,11 @@ class Cluster:
 
     Args:
         names: The initial members, one letter each, in ring order.
-        admits_early: Admit joining workers before they have caught up, as the service does in a paused run.
+        admits_early: Admit joining workers before they have caught up, as the service does in a
+            paused run.
         exact_gradients: See `Config`.
-        tamper: Changes the digests that a worker reports for a redundantly computed slot. With this argument, a
-            worker's fatal error ends only that worker instead of the test.
+        tamper: Changes the digests that a worker reports for a redundantly computed slot. With this
+            argument, a worker's fatal error ends only that worker instead of the test.
     """
 
     def __init__(
@@ -412,7 +457,8 @@ class Cluster:
         self.exact_gradients = exact_gradients
         self.tamper: Tamper = tamper or (lambda _worker, digests: digests)
         self._expected_errors = (ReknitError,) if tamper else ()
-        self._agreed_order: dict[int, tuple[int, list[str]]] = {}  # By step: the generation, and the owners.
+        # By step: the generation, and the owners.
+        self._agreed_order: dict[int, tuple[int, list[str]]] = {}
         self.rng = random.Random(seed)
         self.log: list[Any] = []
         self.worlds: list[WorldChanged] = []
@@ -437,7 +483,11 @@ class Cluster:
     @property
     def members(self) -> list[Worker]:
         """The running members of the latest generation."""
-        return [w for m in self.worlds[-1].members if not (w := self[m.worker]).outcome and w.member == m]
+        return [
+            w
+            for m in self.worlds[-1].members
+            if not (w := self[m.worker]).outcome and w.member == m
+        ]
 
     def events(self, kind: type) -> list[Any]:
         return [event for event in self.log if isinstance(event, kind)]
@@ -445,7 +495,10 @@ class Cluster:
     # ------------------------------------------------------------------------------------------------------ Faults
 
     def kill(self, names: str) -> None:
-        """Kill workers. The messages that they have sent but that have not been received are lost."""
+        """Kill workers.
+
+        The messages that they have sent but that have not been received are lost.
+        """
         for name in names:
             self[name].links.outgoing.clear()
             self[name].exit("killed")
@@ -475,20 +528,34 @@ class Cluster:
             self.drain(worker.name)
 
     def redeliver_old_generation(self, name: str) -> None:
-        self[name].inbox.append(ev.MembershipChanged(self.rng.choice(self.worlds[:-1] or self.worlds)))
+        self[name].inbox.append(
+            ev.MembershipChanged(self.rng.choice(self.worlds[:-1] or self.worlds))
+        )
 
     def is_dispensable(self, worker: Worker) -> bool:
-        """Return whether another member will keep the run's state. Without one, losing steps is expected."""
+        """Return whether another member will keep the run's state.
+
+        Without one, losing steps is expected.
+        """
         furthest = max(member.state.log.step for member in self.members)
-        others = (other.state for other in self.members if other is not worker and other.name not in self._draining)
-        return any(s.joining.up_to_date and Status(s).can_serve_catch_up and s.log.step >= furthest - 1 for s in others)
+        others = (
+            other.state
+            for other in self.members
+            if other is not worker and other.name not in self._draining
+        )
+        return any(
+            s.joining.up_to_date and Status(s).can_serve_catch_up and s.log.step >= furthest - 1
+            for s in others
+        )
 
     # ------------------------------------------------------------------------------------------ Membership service
 
     def _publish(self, members: list[Member], *, planned: bool = False) -> None:
         if self.worlds:
             self._removed |= set(self.worlds[-1].members) - set(members)
-        world = WorldChanged(len(self.worlds) + 1, "run", "running", tuple(members), planned=planned)
+        world = WorldChanged(
+            len(self.worlds) + 1, "run", "running", tuple(members), planned=planned
+        )
         self.worlds.append(world)
         for worker in self.workers.values():
             worker.inbox.append(ev.MembershipChanged(world))
@@ -502,7 +569,10 @@ class Cluster:
         members = [worker.member for worker in running]
         broken = any(event.generation == world.generation for event in self.events(RingBroken))
         missing = [m for m in world.members if m not in members]
-        if any(self[m.worker].outcome != "done" or self[m.worker].served != world for m in missing) or broken:
+        if (
+            any(self[m.worker].outcome != "done" or self[m.worker].served != world for m in missing)
+            or broken
+        ):
             if members or self.all_drained:
                 yield lambda: self._publish(members)
             return
@@ -523,24 +593,37 @@ class Cluster:
         self._publish([*members, self[name].member], planned=True)
 
     def rebalance(self) -> None:
-        """Publish an even slot assignment, as the shards service does once the members have caught up."""
+        """Publish an even slot assignment, as the shards service does once the members have caught
+        up.
+        """
         ready = [
             w.name
             for w in self.members
-            if w.state.joining.up_to_date and not (w.state.joining.syncing or w.state.leaving.reason)
+            if w.state.joining.up_to_date
+            and not (w.state.joining.syncing or w.state.leaving.reason)
         ]
         if ready:
             self._plans += 1
             for worker in self.members:
-                worker.inbox.append(ev.PlanReceived(Plan(len(self.worlds), self._plans, split(SLOTS, ready))))
+                worker.inbox.append(
+                    ev.PlanReceived(Plan(len(self.worlds), self._plans, split(SLOTS, ready)))
+                )
 
     # --------------------------------------------------------------------------------------------------- Scheduler
 
     def advance(self) -> bool:
         """Run one random thread until it waits again. Returns False if no thread can run."""
-        runnable = [(w, kind) for w in self.workers.values() for kind, (_, ready) in w.threads.items() if ready()]
-        # The membership service is slower than the workers, so that the workers often notice failures first.
-        if (not runnable or self.rng.random() < 0.05) and (actions := list(self._membership_actions())):
+        runnable = [
+            (w, kind)
+            for w in self.workers.values()
+            for kind, (_, ready) in w.threads.items()
+            if ready()
+        ]
+        # The membership service is slower than the workers, so that the workers often notice
+        # failures first.
+        if (not runnable or self.rng.random() < 0.05) and (
+            actions := list(self._membership_actions())
+        ):
             self.rng.choice(actions)()
             return True
         if not runnable:
@@ -578,14 +661,16 @@ class Cluster:
         assert self.committed == set(range(STEPS)), "committed steps were lost"
 
     def __str__(self) -> str:
-        lines = [f"generations: {[''.join(m.worker for m in world.members) for world in self.worlds]}"]
+        lines = [
+            f"generations: {[''.join(m.worker for m in world.members) for world in self.worlds]}"
+        ]
         for w in self.workers.values():
             s = Status(w.state)
             lines.append(
                 f"{w.name} {w.outcome} {w.state.stages.current.name} generation={s.generation} "
                 f"step={s.step}/{s.training_step} up_to_date={s.up_to_date} syncing={s.syncing} "
-                f"leaving={bool(s.leave_reason)} slots={s.slots_of(s.step)} computed={list(s.computed)} "
-                f"{type(w.operation).__name__} {list(w.threads)}"
+                f"leaving={bool(s.leave_reason)} slots={s.slots_of(s.step)} "
+                f"computed={list(s.computed)} {type(w.operation).__name__} {list(w.threads)}"
             )
         return "\n".join(lines)
 
@@ -595,13 +680,21 @@ class Cluster:
         for member in worker.served.members:
             if (commit := self[member.worker].last_commit) is not None:
                 step, incarnation, links = commit
-                survived = incarnation == member.incarnation and links.generation < operation.generation
-                assert not (survived and step >= operation.step), "a step that a survivor has committed was lost"
+                survived = (
+                    incarnation == member.incarnation and links.generation < operation.generation
+                )
+                assert not (survived and step >= operation.step), (
+                    "a step that a survivor has committed was lost"
+                )
 
     def check_commit(self, worker: Worker, result: tasks.Result) -> None:
         step = result.commit.step
-        assert [slot for _, slot, _ in result.buffer] == list(range(SLOTS)), "a step must add each slot exactly once"
-        assert _digest(result.buffer) == WEIGHTS[step + 1], "a step was committed with a second result"
+        assert [slot for _, slot, _ in result.buffer] == list(range(SLOTS)), (
+            "a step must add each slot exactly once"
+        )
+        assert _digest(result.buffer) == WEIGHTS[step + 1], (
+            "a step was committed with a second result"
+        )
         self.committed.add(step)
         self._agreed_order.setdefault(
             step + 1, (result.commit.generation, [r.worker for r in result.commit.decision.owners])
@@ -609,25 +702,43 @@ class Cluster:
         for owned in result.commit.decision.owners:
             if owned.worker == worker.name:
                 for slot in range(owned.first, owned.end):
-                    self._agreed_owners[step + 1, slot] = worker, worker.state.membership.incarnation
+                    self._agreed_owners[step + 1, slot] = (
+                        worker,
+                        worker.state.membership.incarnation,
+                    )
 
     def _reordered(self, step: int) -> bool:
-        """Return whether an owner of a step has since returned at another position, which moves all slots."""
+        """Return whether an owner of a step has since returned at another position, which moves all
+        slots.
+        """
         generation, owners = self._agreed_order[step]
-        rings = ([m.worker for m in world.members if m.worker in owners] for world in self.worlds[generation:])
+        rings = (
+            [m.worker for m in world.members if m.worker in owners]
+            for world in self.worlds[generation:]
+        )
         return any(ring != sorted(ring, key=owners.index) for ring in rings)
 
     def check_compute(self, worker: Worker, step: int, slot: int) -> None:
         self.computations[step, slot] += 1
         if worker.member in self._removed or worker.state.joining.syncing:
             return  # A worker does not know yet that its work is obsolete.
-        if (earlier := self._computed_by_owner.get((step, slot))) is not None and not self._reordered(step):
+        if (
+            earlier := self._computed_by_owner.get((step, slot))
+        ) is not None and not self._reordered(step):
             owner, incarnation, loads = earlier
-            unchanged = (owner.state.membership.incarnation, owner.loads, owner.state.joining.syncing) == (
+            unchanged = (
+                owner.state.membership.incarnation,
+                owner.loads,
+                owner.state.joining.syncing,
+            ) == (
                 incarnation,
                 loads,
                 False,
             )
             assert not (unchanged and owner in self.members), "a survivor's slot was recomputed"
         if self._agreed_owners.get((step, slot)) == (worker, worker.state.membership.incarnation):
-            self._computed_by_owner[step, slot] = worker, worker.state.membership.incarnation, worker.loads
+            self._computed_by_owner[step, slot] = (
+                worker,
+                worker.state.membership.incarnation,
+                worker.loads,
+            )

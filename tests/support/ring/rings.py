@@ -1,4 +1,6 @@
-"""In-process rings with real ring threads and sockets, a fake model, and membership controlled by the test."""
+"""In-process rings with real ring threads and sockets, a fake model, and membership controlled by
+the test.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,10 @@ SHAPE = Shape(
 
 
 def wait_until(true: Callable[[], bool], seconds: float = 120.0, what: str = "") -> None:
-    """Poll until `true()` holds. After `seconds`, dump all thread stacks and raise `AssertionError`."""
+    """Poll until `true()` holds.
+
+    After `seconds`, dump all thread stacks and raise `AssertionError`.
+    """
     deadline = time.monotonic() + seconds
     while not true():
         if time.monotonic() > deadline:
@@ -62,9 +67,14 @@ def wait_until(true: Callable[[], bool], seconds: float = 120.0, what: str = "")
 
 
 def gradient(step: int, slot: int, weights: np.ndarray) -> np.ndarray:
-    """Return a fake gradient for a step, slot and weights. Its sum is sensitive to the order of addition."""
+    """Return a fake gradient for a step, slot and weights.
+
+    Its sum is sensitive to the order of addition.
+    """
     rng = np.random.default_rng(step * 1000 + slot)
-    return (rng.standard_normal(FLOATS) * 10.0 ** rng.integers(-6, 6, FLOATS) + 0.01 * weights).astype(np.float32)
+    return (
+        rng.standard_normal(FLOATS) * 10.0 ** rng.integers(-6, 6, FLOATS) + 0.01 * weights
+    ).astype(np.float32)
 
 
 def digest_of(slot: np.ndarray) -> int:
@@ -107,9 +117,12 @@ class FakeWorker:
         sliced: bool = False,
         shares: bool = True,
     ) -> None:
-        """`group` creates the process group for gradients. If it is None, gradients use the ring's links.
+        """`group` creates the process group for gradients.
 
-        With `sliced`, the worker uses the transport for one host. `shares` tells whether it has shared buffers.
+        If it is None, gradients use the ring's links.
+
+        With `sliced`, the worker uses the transport for one host. `shares` tells whether it has
+        shared buffers.
         """
         shared = SharedBuffers() if sliced and shares else None
         self.name = name
@@ -143,14 +156,24 @@ class FakeWorker:
         )
         self._uses_group = group is not None
         self.driver.rolling_hash = (group_transport if group else flat_layout).rolling_hash
-        transport = GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None
-        self.ring_thread = RingThread(self.driver, transport=SlicedTransport(shared) if sliced else transport)
+        transport = (
+            GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None
+        )
+        self.ring_thread = RingThread(
+            self.driver, transport=SlicedTransport(shared) if sliced else transport
+        )
         self.listener = self.ring_thread.listener
-        self.driver.send(ev.Initialized(int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")))
+        self.driver.send(
+            ev.Initialized(
+                int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")
+            )
+        )
         self.thread = threading.Thread(target=self._main, daemon=True)
 
     def pause_at(self, step: int, slot: int = 0) -> threading.Event:
-        """Pause at this worker's first slot at or after (step, slot), until the returned event is set."""
+        """Pause at this worker's first slot at or after (step, slot), until the returned event is
+        set.
+        """
         gate = threading.Event()
         self.paused = False
 
@@ -220,7 +243,11 @@ class FakeWorker:
                 case Copy(step):
                     driver.send(ev.CopyStarted(step))
                     raw = memoryview(self._state())
-                    driver.send(ev.CopyFinished(StateCopy(step, self.chain, b"", raw, self.driver.ledger.export())))
+                    driver.send(
+                        ev.CopyFinished(
+                            StateCopy(step, self.chain, b"", raw, self.driver.ledger.export())
+                        )
+                    )
                 case Compute(step, slot):
                     self.hold(step, slot)
                     self.on_phase("compute", step)
@@ -254,7 +281,9 @@ class FakeWorker:
         self.on_phase("verify", step)
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
-        driver.send(ev.DigestComputed(step, digest, state=digest if step == driver.state.total else 0))
+        driver.send(
+            ev.DigestComputed(step, digest, state=digest if step == driver.state.total else 0)
+        )
         self.on_phase("verified", step)
 
     def _compute(self, step: int, slot: int) -> None:
@@ -277,7 +306,10 @@ class FakeWorker:
 
     def _slot(self, step: int, slot: int) -> np.ndarray:
         """Return the contents of a slot's buffer."""
-        numbers = np.array([float(slot), 1.0]).view(np.uint8), np.array([step * 100 + slot]).view(np.uint8)
+        numbers = (
+            np.array([float(slot), 1.0]).view(np.uint8),
+            np.array([step * 100 + slot]).view(np.uint8),
+        )
         found = np.concatenate([gradient(step, slot, self.weights).view(np.uint8), *numbers])
         found[0] ^= step >= self.wrong_from
         return found
@@ -291,27 +323,35 @@ class FakeWorker:
 
     def note(self, what: str, weights: np.ndarray) -> None:
         """Record an action together with the current generation and a hash of the weights."""
-        self.trail.append(f"{what} g{self.driver.state.generation} {hashlib.sha256(weights.tobytes()).hexdigest()[:6]}")
+        self.trail.append(
+            f"{what} g{self.driver.state.generation} "
+            f"{hashlib.sha256(weights.tobytes()).hexdigest()[:6]}"
+        )
 
     def diagnostics(self) -> str:
         """Return a one-line summary of the worker's state for debugging hangs."""
         x, protocol = self.driver.state, self.driver.protocol
         load = protocol.joining.pending_load
         return (
-            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} {protocol.stages.current} "
-            f"phase={x.phase} generation={x.generation}/{x.world and x.world.generation} step={x.step} "
-            f"main={x.training_step} total={x.total} current={x.up_to_date} whole={protocol.joining.has_state} "
+            f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} "
+            f"{protocol.stages.current} phase={x.phase} "
+            f"generation={x.generation}/{x.world and x.world.generation} step={x.step} "
+            f"main={x.training_step} total={x.total} current={x.up_to_date} "
+            f"whole={protocol.joining.has_state} "
             f"owners={[(r.worker, r.first, r.end) for r in x.owners]} "
             f"computed={sorted(x.computed)} results={sorted(x.results)} load={load and load.step} "
             f"copies={[(c.min_step, c.started) for c in protocol.source.requests]} "
             f"failures={self.ring_thread._state_fetcher.failures[-3:]} "
-            f"refused={self.listener.refusals[-3:]} events={[type(e).__name__ for e in self.sink.events[-3:]]} "
+            f"refused={self.listener.refusals[-3:]} "
+            f"events={[type(e).__name__ for e in self.sink.events[-3:]]} "
             f"members={[m.worker for m in x.world.members] if x.world else None}"
         )
 
     @property
     def digest(self) -> str:
-        return hashlib.sha256(self.weights.tobytes() + self.counter.to_bytes(8, "little")).hexdigest()
+        return hashlib.sha256(
+            self.weights.tobytes() + self.counter.to_bytes(8, "little")
+        ).hexdigest()
 
 
 class Rings:
@@ -330,16 +370,23 @@ class Rings:
             worker.ring_thread.on_world(self.latest)
         return worker
 
-    def world(self, names: Sequence[str], status: str = "running", *, planned: bool = False, **roles: str) -> None:
+    def world(
+        self, names: Sequence[str], status: str = "running", *, planned: bool = False, **roles: str
+    ) -> None:
         self.generation += 1
         members = tuple(
             Member(
-                **{f: getattr(self.workers[n].member, f) for f in ("worker", "incarnation", "node", "pid", "address")},
+                **{
+                    f: getattr(self.workers[n].member, f)
+                    for f in ("worker", "incarnation", "node", "pid", "address")
+                },
                 role=roles.get(n, "active"),
             )
             for n in names
         )
-        event = WorldChanged(generation=self.generation, run="run", status=status, members=members, planned=planned)
+        event = WorldChanged(
+            generation=self.generation, run="run", status=status, members=members, planned=planned
+        )
         self.latest = event
         for worker in self.workers.values():
             if worker.outcome != "killed":

@@ -1,4 +1,5 @@
-"""Protocol-aware TCP proxies for an in-process ring, which can inject a fault at any byte of any message.
+"""Protocol-aware TCP proxies for an in-process ring, which can inject a fault at any byte of any
+message.
 
 Example:
 
@@ -6,8 +7,8 @@ Example:
     worker = Wired("b", wires, slots=8, total=6)  # Peers connect to this worker through its proxy.
     wires.rule = lambda m: Break(at=7, do=...) if m.what == "FINAL" and m.nth == 3 else None
 
-A proxy parses the handshake messages and the frames that follow. Connections that are not ring links, such as state
-transfers, are forwarded unchanged.
+A proxy parses the handshake messages and the frames that follow. Connections that are not ring
+links, such as state transfers, are forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class Message:
     size: int
 
     def __str__(self) -> str:
-        return f"g{self.generation} {self.sender}>{self.to} {self.what} {self.step}.{self.piece} #{self.nth}"
+        return (
+            f"g{self.generation} {self.sender}>{self.to} {self.what} {self.step}.{self.piece} "
+            f"#{self.nth}"
+        )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,8 +70,8 @@ class Break:
     Attributes:
         at: Number of bytes to forward before the fault.
         do: Function to call at that point.
-        how: `reset` and `end` close the connection. `silence` drops all further data. `pass` forwards the rest, and
-            `late` forwards it once `Wires.release` is set.
+        how: `reset` and `end` close the connection. `silence` drops all further data. `pass`
+            forwards the rest, and `late` forwards it once `Wires.release` is set.
         before: Bytes to insert before the message.
         flip: Offset of a byte in which to flip a bit, or -1.
     """
@@ -86,7 +90,8 @@ class Wires:
     """The proxies of a set of workers.
 
     Attributes:
-        rule: Returns the fault for each message, if any. It is called under a lock, so it may keep state.
+        rule: Returns the fault for each message, if any. It is called under a lock, so it may keep
+            state.
         passed: All messages seen, in order.
         release: Set this event to deliver delayed messages.
     """
@@ -186,9 +191,14 @@ class Wire:
 
 
 class _Connection:
-    """One proxied connection. A ring link is served by a single thread, so that it can be closed with a reset."""
+    """One proxied connection.
 
-    def __init__(self, one: Wire, wires: Wires, caller: socket.socket, called: socket.socket) -> None:
+    A ring link is served by a single thread, so that it can be closed with a reset.
+    """
+
+    def __init__(
+        self, one: Wire, wires: Wires, caller: socket.socket, called: socket.socket
+    ) -> None:
         self._wire, self._wires = one, wires
         self._caller, self._called = caller, called
         self._client, self._generation = "", 0
@@ -197,7 +207,9 @@ class _Connection:
         how = "end"
         try:
             hello = self._message(self._caller)
-            _, purpose, generation, client, *_ = msgpack_codec.unpack(hello[_LENGTH.size :])["hello"]
+            _, purpose, generation, client, *_ = msgpack_codec.unpack(hello[_LENGTH.size :])[
+                "hello"
+            ]
             if purpose != "ring":
                 self._called.sendall(hello)
                 start(self._pump, self._called, self._caller)
@@ -222,12 +234,21 @@ class _Connection:
         return head + _exactly(sock, _LENGTH.unpack(head)[0])
 
     def _handshake(self, data: bytes) -> str:
-        """Forward the handshake. Return how the connection ended, or an empty string if it is still open."""
+        """Forward the handshake.
+
+        Return how the connection ended, or an empty string if it is still open.
+        """
         for what in HANDSHAKE:
             from_client = what in ("hello", "proof")
-            source, sink = (self._caller, self._called) if from_client else (self._called, self._caller)
+            source, sink = (
+                (self._caller, self._called) if from_client else (self._called, self._caller)
+            )
             data = data or self._message(source)
-            sender, to = (self._client, self._wire.worker) if from_client else (self._wire.worker, self._client)
+            sender, to = (
+                (self._client, self._wire.worker)
+                if from_client
+                else (self._wire.worker, self._client)
+            )
             how = self._pass(data, what, sender, to, sink)
             if how:
                 return how
@@ -235,9 +256,14 @@ class _Connection:
         return ""
 
     def _frames(self) -> str:
-        """Forward frames until the connection ends, and return how it ended. The receiver sends no data."""
+        """Forward frames until the connection ends, and return how it ended.
+
+        The receiver sends no data.
+        """
         while True:
-            if self._called in select.select([self._caller, self._called], [], [])[0] and not self._called.recv(1):
+            if self._called in select.select([self._caller, self._called], [], [])[
+                0
+            ] and not self._called.recv(1):
                 return "end"
             head = _exactly(self._caller, frames.HEADER.size)
             header = frames.unpack(head)
@@ -249,7 +275,14 @@ class _Connection:
                 return how
 
     def _pass(
-        self, data: bytes, what: str, sender: str, to: str, sink: socket.socket, step: int = -1, piece: int = -1
+        self,
+        data: bytes,
+        what: str,
+        sender: str,
+        to: str,
+        sink: socket.socket,
+        step: int = -1,
+        piece: int = -1,
     ) -> str:
         found = self._wires.fault_for(sender, to, self._generation, what, step, piece, len(data))
         if found is None:

@@ -1,4 +1,5 @@
-"""Emulates hosts without root: each host is a network namespace on a bridge, all inside one user namespace.
+"""Emulates hosts without root: each host is a network namespace on a bridge, all inside one user
+namespace.
 
 Example:
 
@@ -7,8 +8,8 @@ Example:
         subprocess.run([*a.wrap, "ping", b.address])
         hosts.unplug(a)             # Packets are dropped, and no peer receives a reset.
 
-A `cat` process that reads from the test process keeps each namespace alive, so the kernel removes the namespaces
-even if the test process crashes.
+A `cat` process that reads from the test process keeps each namespace alive, so the kernel removes
+the namespaces even if the test process crashes.
 """
 
 from __future__ import annotations
@@ -68,13 +69,18 @@ class Hosts:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self._end()
 
     def _hold(self, wrap: list[str]) -> int:
         # `cat` echoes a line once it is running, and exits when the pipe is closed.
-        holder = subprocess.Popen([*wrap, "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        holder = subprocess.Popen(
+            [*wrap, "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        )
         self._held.append(holder)
         assert holder.stdin is not None
         assert holder.stdout is not None
@@ -114,7 +120,20 @@ class Hosts:
         pid = self._hold([*_enter(self._switch), "unshare", "-n"])
         host = Host(name, f"{NETWORK}.{len(self.hosts) + 1}", pid)
         self.hosts[name] = host
-        self.switch("ip", "link", "add", "name", name, "type", "veth", "peer", "name", "eth0", "netns", str(pid))
+        self.switch(
+            "ip",
+            "link",
+            "add",
+            "name",
+            name,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            str(pid),
+        )
         self.at(host, "ip", "addr", "add", f"{host.address}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             self.at(host, "ip", "link", "set", "dev", device, "up")
@@ -137,7 +156,19 @@ class Hosts:
 
     def lose(self, sender: Host, to: Host) -> None:
         """Drop the packets from one host to another, but not those in the opposite direction."""
-        self.at(sender, "ip", "neigh", "replace", to.address, "lladdr", UNUSED_MAC, "dev", "eth0", "nud", "permanent")
+        self.at(
+            sender,
+            "ip",
+            "neigh",
+            "replace",
+            to.address,
+            "lladdr",
+            UNUSED_MAC,
+            "dev",
+            "eth0",
+            "nud",
+            "permanent",
+        )
 
     def deliver(self, sender: Host, to: Host) -> None:
         """Revert `lose`."""

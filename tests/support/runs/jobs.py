@@ -1,4 +1,6 @@
-"""Runs a job on this machine with one real launcher per node and its own control plane. Workers log every step.
+"""Runs a job on this machine with one real launcher per node and its own control plane.
+
+Workers log every step.
 
 Example:
     job = Job(sandbox, "j")
@@ -39,7 +41,9 @@ class Job:
         epochs: The length of the run. The default is longer than any test.
     """
 
-    def __init__(self, sandbox: Sandbox, name: str, *, script: str = SCRIPT, epochs: int = 100_000) -> None:
+    def __init__(
+        self, sandbox: Sandbox, name: str, *, script: str = SCRIPT, epochs: int = 100_000
+    ) -> None:
         self.sandbox, self.name = sandbox, name
         self.epochs = epochs
         self.directory = sandbox.directory / f"steps-{name or len(sandbox.commands)}"
@@ -57,7 +61,9 @@ class Job:
         named = ("--job", self.name) if self.name else ()
         args = (str(self.directory), str(PACE), str(self.epochs), "-1")
         full = self.sandbox.env | {"OMP_NUM_THREADS": "1"} | dict(env or {})
-        command = self.sandbox.start("run", *named, "--node", node, *flags, str(self._script), *args, env=full)
+        command = self.sandbox.start(
+            "run", *named, "--node", node, *flags, str(self._script), *args, env=full
+        )
         self.launchers[node] = command
         return command
 
@@ -85,8 +91,11 @@ class Job:
         worlds = self.worlds()
         return {m["worker"]: m["role"] for m in worlds[-1]["members"]} if worlds else {}
 
-    def wait_until_training(self, workers: Collection[str], slots: Collection[str] | None = None) -> None:
-        """Wait until exactly these workers are members, and each has completed a step in the latest generation.
+    def wait_until_training(
+        self, workers: Collection[str], slots: Collection[str] | None = None
+    ) -> None:
+        """Wait until exactly these workers are members, and each has completed a step in the latest
+        generation.
 
         Args:
             workers: The expected members.
@@ -98,11 +107,19 @@ class Job:
             if not worlds or {m["worker"] for m in worlds[-1]["members"]} != set(workers):
                 return False
             stepped = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"]}
-            computing = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"] and s.slots}
+            computing = {
+                s.worker
+                for s in self.steps()
+                if s.generation == worlds[-1]["generation"] and s.slots
+            }
             return stepped >= set(workers) and computing >= set(workers if slots is None else slots)
 
         with self._with_diagnostics():
-            until_or_exit(self.sandbox.commands, lambda: self.steps() and is_training(), f"{sorted(workers)} train")
+            until_or_exit(
+                self.sandbox.commands,
+                lambda: self.steps() and is_training(),
+                f"{sorted(workers)} train",
+            )
 
     def pid(self, worker: str) -> int:
         """Return the pid of the process that completed the worker's latest step."""
@@ -130,13 +147,21 @@ class Job:
             launcher.wait(TIMEOUT)
 
     def check(self) -> int:
-        """Compare every step with a failure-free run, verify the sample ledger, and return the number of steps."""
+        """Compare every step with a failure-free run, verify the sample ledger, and return the
+        number of steps.
+        """
         steps = self.steps()
         expected = baseline_digests(self.directory / "baseline", max(s.step for s in steps) + 1)
         wrong = [s for s in steps if s.digest != expected[s.step]]
-        assert not wrong, f"{len(wrong)} of {len(steps)} steps differ from the baseline; the first is {wrong[0]}"
-        assert {s.step for s in steps} == set(expected), "some steps were not completed by any worker"
-        assert len({(s.pid, s.step) for s in steps}) == len(steps), "a process completed a step twice"
+        assert not wrong, (
+            f"{len(wrong)} of {len(steps)} steps differ from the baseline; the first is {wrong[0]}"
+        )
+        assert {s.step for s in steps} == set(expected), (
+            "some steps were not completed by any worker"
+        )
+        assert len({(s.pid, s.step) for s in steps}) == len(steps), (
+            "a process completed a step twice"
+        )
         proof = self.sandbox.json("ledger", "verify", "--job", self.name)
         assert proof["ok"], proof
         return len(expected)
@@ -152,5 +177,7 @@ class Job:
             yield
         except AssertionError as error:
             shown = [f"--- {node}\n" + "\n".join(c.err[-15:]) for node, c in self.launchers.items()]
-            worlds = [f"g{w['generation']} {w['reason']}" for w in self.events("world.changed")[-8:]]
+            worlds = [
+                f"g{w['generation']} {w['reason']}" for w in self.events("world.changed")[-8:]
+            ]
             raise AssertionError("\n".join([str(error), *worlds, *shown])) from None

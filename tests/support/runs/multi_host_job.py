@@ -1,7 +1,8 @@
 """A ring mode job with one worker per host and the control plane on a separate host.
 
-Each host is a network namespace (see `hosts.py`). Each worker logs a digest of its state after every step (see
-`step_notes.py`), so a wrong bit shows in the step that caused it, even if the run never finishes.
+Each host is a network namespace (see `hosts.py`). Each worker logs a digest of its state after
+every step (see `step_notes.py`), so a wrong bit shows in the step that caused it, even if the run
+never finishes.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ Event = dict[str, Any]
 CONTROL_PLANE = "plane"
 JOB = "t"
 MICRO_BATCH_SECONDS = 0.1
-"""The script sleeps this long per micro-batch, so that faults hit in mid-step and the job needs little CPU time."""
+"""The script sleeps this long per micro-batch, so that faults hit in mid-step and the job needs
+little CPU time.
+"""
 
 
 @contextlib.contextmanager
@@ -46,7 +49,9 @@ def network() -> Iterator[Hosts]:
 
 @contextlib.contextmanager
 def multi_host_job(directory: Path, nodes: str, *flags: str) -> Iterator[MultiHostJob]:
-    """Yield a job that has not started yet, with one node per letter of ``nodes``, and kill it afterwards."""
+    """Yield a job that has not started yet, with one node per letter of ``nodes``, and kill it
+    afterwards.
+    """
     with network() as hosts:
         sandbox = Sandbox(directory)
         try:
@@ -65,9 +70,14 @@ def send_signal(number: int, *pids: int) -> float:
 
 
 class MultiHostJob:
-    """Starts the job's processes, and observes its steps and events. All times are those of `time.time`."""
+    """Starts the job's processes, and observes its steps and events.
 
-    def __init__(self, sandbox: Sandbox, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]) -> None:
+    All times are those of `time.time`.
+    """
+
+    def __init__(
+        self, sandbox: Sandbox, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]
+    ) -> None:
         self.sandbox, self.hosts = sandbox, hosts
         self.nodes = list(nodes)
         self.workers = {f"{node}-0" for node in nodes}
@@ -104,14 +114,24 @@ class MultiHostJob:
         ready.unlink(missing_ok=True)
         if os.environ.get("REKNIT_TEST_SECURED"):
             authority.create(self.home(CONTROL_PLANE) / "secure")
-        self._command(CONTROL_PLANE, "up", "--foreground", "--host", self.host(CONTROL_PLANE).address)
+        self._command(
+            CONTROL_PLANE, "up", "--foreground", "--host", self.host(CONTROL_PLANE).address
+        )
         until(ready.exists, "the control plane", TIMEOUT)
 
     def start_node(self, node: str) -> None:
         endpoint = self.home(CONTROL_PLANE) / "up" / "endpoint.json"
-        flags = (f"--job={JOB}", f"--node={node}", f"--nnodes=1:{len(self.nodes)}", f"--nats={endpoint}", *self._flags)
+        flags = (
+            f"--job={JOB}",
+            f"--node={node}",
+            f"--nnodes=1:{len(self.nodes)}",
+            f"--nats={endpoint}",
+            *self._flags,
+        )
         script = ("train.py", "steps", str(MICRO_BATCH_SECONDS), "100000", "-1")
-        self.launchers[node] = self._command(node, "run", "--ring", "--secret-file=secret", *flags, *script)
+        self.launchers[node] = self._command(
+            node, "run", "--ring", "--secret-file=secret", *flags, *script
+        )
 
     def query(self, *args: str, code: int = 0) -> Any:
         """Run a `reknit` command on the control plane's host, and return its JSON output."""
@@ -151,8 +171,11 @@ class MultiHostJob:
     def events(self, kind: str, since: float = 0.0, **fields: object) -> list[Event]:
         """Return the matching events that have been received so far."""
         if self._follower is None or self._follower.process.poll() is not None:
-            # The command exits if the job does not exist yet, and some tests kill it with the control plane.
-            self._follower = self._command(CONTROL_PLANE, "events", "--job", JOB, "--follow", "--json")
+            # The command exits if the job does not exist yet, and some tests kill it with the
+            # control plane.
+            self._follower = self._command(
+                CONTROL_PLANE, "events", "--job", JOB, "--follow", "--json"
+            )
             self._events = []
         for row in map(json.loads, self._follower.out[len(self._events) :]):
             self._events.append(row["event"] | {"at": row["time"]})
@@ -160,10 +183,17 @@ class MultiHostJob:
         return [event for event in self._events if event["at"] > since and wanted <= event.items()]
 
     def world(self) -> Event:
-        """Return the latest running membership. It is at least as recent as the latest completed step."""
+        """Return the latest running membership.
+
+        It is at least as recent as the latest completed step.
+        """
         generation = self.generation(time.time())
         return self.wait_for(
-            lambda: [w for w in self.events("world.changed", status="running") if w["generation"] >= generation],
+            lambda: [
+                w
+                for w in self.events("world.changed", status="running")
+                if w["generation"] >= generation
+            ],
             f"generation {generation}",
         )[-1]
 
@@ -176,25 +206,42 @@ class MultiHostJob:
 
     def evicted(self, since: float) -> set[str]:
         self.world()  # Waits for the events to catch up with the steps.
-        return {worker for world in self.events("world.changed", since) for worker in world["removed"]}
+        return {
+            worker for world in self.events("world.changed", since) for worker in world["removed"]
+        }
 
     # Waiting
 
     def wait_for(self, condition: Callable[[], T | None], what: str) -> T:
-        """Poll until the condition holds, and return its value. A timeout reports the state of the job."""
+        """Poll until the condition holds, and return its value.
+
+        A timeout reports the state of the job.
+        """
         try:
             return until(condition, what, TIMEOUT, 0.1)
         except AssertionError as error:
-            steps = [f"{step}, {time.time() - step.time:.0f} s ago" for step in self._latest_steps().values()]
-            worlds = [f"{w['generation']} {w['status']}: {w['reason']}" for w in self.events("world.changed")[-8:]]
-            output = [f"{node}: {line}" for node, launcher in self.launchers.items() for line in launcher.err[-15:]]
+            steps = [
+                f"{step}, {time.time() - step.time:.0f} s ago"
+                for step in self._latest_steps().values()
+            ]
+            worlds = [
+                f"{w['generation']} {w['status']}: {w['reason']}"
+                for w in self.events("world.changed")[-8:]
+            ]
+            output = [
+                f"{node}: {line}"
+                for node, launcher in self.launchers.items()
+                for line in launcher.err[-15:]
+            ]
             raise AssertionError("\n".join([str(error), *steps, *worlds, *output])) from None
 
     def wait_for_event(self, kind: str, since: float = 0.0, **fields: object) -> Event:
         return self.wait_for(lambda: self.events(kind, since, **fields), f"{kind} with {fields}")[0]
 
     def wait_until_training(self, workers: Collection[str] | None = None) -> None:
-        """Wait until exactly these workers, by default all, are members and have each computed part of a new step."""
+        """Wait until exactly these workers, by default all, are members and have each computed part
+        of a new step.
+        """
         since, wanted = time.time(), set(workers or self.workers)
 
         def training() -> bool:
@@ -202,50 +249,76 @@ class MultiHostJob:
             if not worlds or {member["worker"] for member in worlds[-1]["members"]} != wanted:
                 return False
             return {
-                s.worker for s in self.steps(since) if s.slots and s.generation == worlds[-1]["generation"]
+                s.worker
+                for s in self.steps(since)
+                if s.slots and s.generation == worlds[-1]["generation"]
             } == wanted
 
-        self.wait_for(self.steps, "the first step")  # Avoids restarting `reknit events` while the nodes start.
+        # Avoids restarting `reknit events` while the nodes start.
+        self.wait_for(self.steps, "the first step")
         self.wait_for(training, f"{sorted(wanted)} train together")
 
     def wait_for_steps(self, workers: Collection[str], count: int) -> None:
-        """Wait until each of the workers has completed ``count`` more steps. This does not need the broker."""
+        """Wait until each of the workers has completed ``count`` more steps.
+
+        This does not need the broker.
+        """
         since = time.time()
         self.wait_for(
-            lambda: all(sum(step.worker == worker for step in self.steps(since)) >= count for worker in workers),
+            lambda: all(
+                sum(step.worker == worker for step in self.steps(since)) >= count
+                for worker in workers
+            ),
             f"{count} more steps of {sorted(workers)}",
         )
 
     def wait_for_recovery(self, fault_at: float, workers: Collection[str]) -> float:
-        """Wait until each of the workers has completed a step in a new generation, and return the time this took."""
+        """Wait until each of the workers has completed a step in a new generation, and return the
+        time this took.
+        """
         before = self.generation(fault_at)
 
         def first_steps() -> list[float]:
             steps = [step for step in self.steps(fault_at) if step.generation > before]
-            times = [min((step.time for step in steps if step.worker == worker), default=0.0) for worker in workers]
+            times = [
+                min((step.time for step in steps if step.worker == worker), default=0.0)
+                for worker in workers
+            ]
             return times if all(times) else []
 
-        return max(self.wait_for(first_steps, f"steps of {sorted(workers)} after generation {before}")) - fault_at
+        return (
+            max(self.wait_for(first_steps, f"steps of {sorted(workers)} after generation {before}"))
+            - fault_at
+        )
 
     # Assertions
 
     @contextlib.contextmanager
-    def recovers(self, *, evicted: Collection[str] = (), restarted: Collection[str] = ()) -> Iterator[float]:
-        """Check the outcome of a fault that the body injects and then reverts. Yields the start time.
+    def recovers(
+        self, *, evicted: Collection[str] = (), restarted: Collection[str] = ()
+    ) -> Iterator[float]:
+        """Check the outcome of a fault that the body injects and then reverts.
 
-        All workers must train together afterwards. Exactly the workers in ``restarted`` must be new processes, and
-        exactly those and the workers in ``evicted`` must have been removed in between.
+        Yields the start time.
+
+        All workers must train together afterwards. Exactly the workers in ``restarted`` must be new
+        processes, and exactly those and the workers in ``evicted`` must have been removed in
+        between.
         """
         pids, incarnations, since = self.worker_pids(), self.incarnations(), time.time()
         yield since
         self.wait_until_training()
         removed = {*evicted, *restarted}
         assert self.evicted(since) == removed
-        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == set(restarted)
+        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == set(
+            restarted
+        )
         assert all(self.incarnations()[worker] > incarnations[worker] for worker in removed)
 
     def assert_bitwise_identical(self) -> None:
-        """Stop the job, and compare the state after every step with that of a single process without failures."""
+        """Stop the job, and compare the state after every step with that of a single process
+        without failures.
+        """
         self._command(CONTROL_PLANE, "stop", "--job", JOB).wait(TIMEOUT)
         for launcher in self.launchers.values():
             launcher.wait(TIMEOUT)

@@ -52,18 +52,28 @@ with reknit.join(state) as ring:
             time.sleep(0.1)
 print(f"weights={model.weight.detach().numpy().tobytes().hex()}", flush=True)
 """
-"""A ring mode script with four steps per epoch, which are slow until ``gate`` exists. Optional argument: epochs."""
+"""A ring mode script with four steps per epoch, which are slow until ``gate`` exists.
+
+Optional argument: epochs.
+"""
 
 
 def poll(condition: Callable[[], T | None], what: str) -> T:
-    """Wait for a condition that is expensive to evaluate, such as one that runs a command. Return its value."""
+    """Wait for a condition that is expensive to evaluate, such as one that runs a command.
+
+    Return its value.
+    """
     return until(condition, what, TIMEOUT, every=0.5)
 
 
 def events(sandbox: Sandbox, job: str, kind: str) -> list[dict[str, Any]]:
     """Return the job's events of one kind, each with its ``seq`` and ``time`` in the event log."""
     rows = sandbox.json("events", "--job", job)
-    return [row["event"] | {"seq": row["seq"], "time": row["time"]} for row in rows if row["event"]["kind"] == kind]
+    return [
+        row["event"] | {"seq": row["seq"], "time": row["time"]}
+        for row in rows
+        if row["event"]["kind"] == kind
+    ]
 
 
 def members(sandbox: Sandbox, job: str) -> dict[str, dict[str, Any]]:

@@ -1,4 +1,6 @@
-"""Follows a restart mode job that runs `state_step_log.py`, and compares its steps with those under torchrun."""
+"""Follows a restart mode job that runs `state_step_log.py`, and compares its steps with those under
+torchrun.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,10 @@ def assert_each_step_ran_once(records: list[Step]) -> None:
 
 
 def wait_for_restart(step_log: StepLog, previous: set[str]) -> set[str]:
-    """Wait until new processes have replaced all of the `previous` ranks and train together. Return their names."""
+    """Wait until new processes have replaced all of the `previous` ranks and train together.
+
+    Return their names.
+    """
 
     def replacements() -> set[str]:
         ranks = wait_until_training_together(step_log, len(previous), TIMEOUT)
@@ -47,7 +52,9 @@ def repeated_steps(step_log: StepLog, ranks: int) -> set[int]:
 
 
 def assert_resumed_exactly(step_log: StepLog, ranks: int) -> None:
-    """Assert that a completed job has never started over, and that it had torchrun's weights after every step."""
+    """Assert that a completed job has never started over, and that it had torchrun's weights after
+    every step.
+    """
     assert 0 not in repeated_steps(step_log, ranks), "the ranks started again from the beginning"
     assert _digests(step_log) == _digests_under_torchrun(ranks)
 
@@ -61,5 +68,7 @@ def _digests_under_torchrun(ranks: int) -> set[tuple[int, str]]:
     with tempfile.TemporaryDirectory() as path:
         sandbox = Sandbox(Path(path))
         sandbox.open("go")
-        subprocess.run([*torchrun(ranks), STATE_SCRIPT, path], env=sandbox.env, check=True, timeout=TIMEOUT)
+        subprocess.run(
+            [*torchrun(ranks), STATE_SCRIPT, path], env=sandbox.env, check=True, timeout=TIMEOUT
+        )
         return _digests(StepLog(sandbox.directory))

@@ -1,4 +1,6 @@
-"""A training script whose workers log a digest of their state after each step, and a reader for those logs."""
+"""A training script whose workers log a digest of their state after each step, and a reader for
+those logs.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,10 @@ STEPS_PER_EPOCH = 8
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A step that one process has completed. `digest` covers the model and optimizer state after the step."""
+    """A step that one process has completed.
+
+    `digest` covers the model and optimizer state after the step.
+    """
 
     step: int
     generation: int
@@ -101,7 +106,9 @@ class StepLog:
 
 
 def baseline_digests(directory: Path, steps: int) -> dict[int, str]:
-    """Run a single process without failures, and return the state digest after each of the first `steps` steps."""
+    """Run a single process without failures, and return the state digest after each of the first
+    `steps` steps.
+    """
     directory.mkdir(parents=True)
     script = directory / "train.py"
     script.write_text(SCRIPT)
@@ -112,8 +119,12 @@ def baseline_digests(directory: Path, steps: int) -> dict[int, str]:
     return {s.step: s.digest for s in StepLog(directory).read()}
 
 
-def wait_until_training_together(step_log: StepLog, workers: int, within: float = TIMEOUT) -> set[str]:
-    """Wait until exactly `workers` workers have shared each of three new steps, and return their names."""
+def wait_until_training_together(
+    step_log: StepLog, workers: int, within: float = TIMEOUT
+) -> set[str]:
+    """Wait until exactly `workers` workers have shared each of three new steps, and return their
+    names.
+    """
     since = time.time()
 
     def found() -> set[str]:
@@ -122,7 +133,9 @@ def wait_until_training_together(step_log: StepLog, workers: int, within: float 
             if record.time > since and record.slots:
                 steps.setdefault(record.step, []).append(record)
         shared = [
-            records for records in steps.values() if len(records) == workers and sum(s.slots for s in records) == SLOTS
+            records
+            for records in steps.values()
+            if len(records) == workers and sum(s.slots for s in records) == SLOTS
         ]
         return {s.worker for s in shared[-1]} if len(shared) >= 3 else set()
 
@@ -130,7 +143,9 @@ def wait_until_training_together(step_log: StepLog, workers: int, within: float 
 
 
 def assert_matches_baseline(step_log: StepLog, directory: Path) -> None:
-    """Assert that every step matches a failure-free run, and that no process completed a step twice."""
+    """Assert that every step matches a failure-free run, and that no process completed a step
+    twice.
+    """
     steps = step_log.read()
     expected = baseline_digests(directory / "baseline", max(s.step for s in steps) + 1)
     assert {(s.step, s.digest) for s in steps} == set(expected.items())

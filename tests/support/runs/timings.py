@@ -1,4 +1,7 @@
-"""Collects the durations that the documentation and `bench/preemption.py` report. No test asserts on them."""
+"""Collects the durations that the documentation and `bench/preemption.py` report.
+
+No test asserts on them.
+"""
 
 from __future__ import annotations
 

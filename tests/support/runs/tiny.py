@@ -21,4 +21,7 @@ with reknit.join(state) as ring:
             time.sleep(0.05)
 print("trained", flush=True)
 """
-"""Takes the gate file and the number of epochs. Steps take 50 ms until the file exists. Prints `trained` at the end."""
+"""Takes the gate file and the number of epochs.
+
+Steps take 50 ms until the file exists. Prints `trained` at the end.
+"""

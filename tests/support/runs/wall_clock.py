@@ -6,8 +6,8 @@ Example:
     clock.ahead(600)                    # The process sees a time ten minutes in the future.
     clock.freeze(1_700_000_000)         # The process sees a constant time.
 
-An LD_PRELOAD library overrides the C library's wall clock functions. The monotonic clock is not affected. Linux time
-namespaces cannot be used, because they do not cover the wall clock.
+An LD_PRELOAD library overrides the C library's wall clock functions. The monotonic clock is not
+affected. Linux time namespaces cannot be used, because they do not cover the wall clock.
 """
 
 from __future__ import annotations
@@ -95,7 +95,9 @@ def _library(directory: Path) -> Path:
     source, library = directory / "wall_clock.c", directory / "wall_clock.so"
     if not library.exists():
         source.write_text(SOURCE)
-        subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
+        subprocess.run(
+            [compiler, "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True
+        )
     return library
 
 
@@ -126,6 +128,9 @@ class WallClock:
     def read(self) -> float:
         """Return the time that a new process reads from this clock."""
         shown = subprocess.run(
-            [sys.executable, "-c", "import time; print(time.time())"], env=self.env, check=True, capture_output=True
+            [sys.executable, "-c", "import time; print(time.time())"],
+            env=self.env,
+            check=True,
+            capture_output=True,
         )
         return float(shown.stdout)

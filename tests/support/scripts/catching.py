@@ -1,4 +1,6 @@
-"""A training script that catches errors in a micro-batch and continues with the next micro-batch."""
+"""A training script that catches errors in a micro-batch and continues with the next
+micro-batch.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +39,16 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
 
 
 def count_skipped(ring: Any, *_: Any, **__: Any) -> int:
-    """Skip all micro-batches of step 11, which has no redundant computation, and return how many were received."""
+    """Skip all micro-batches of step 11, which has no redundant computation, and return how many
+    were received.
+    """
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     declare(ring, model=model, optimizer=optimizer)
     skipped = 0
-    for step in ring.steps([ROWS[index] for index in range(32)], micro_batch=8, slots=4, steps=12, seed=0):
+    for step in ring.steps(
+        [ROWS[index] for index in range(32)], micro_batch=8, slots=4, steps=12, seed=0
+    ):
         for x, y in step:
             if step.index == 11:
                 skipped += 1

@@ -18,7 +18,10 @@ from support.worker.declaration import declare
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
 STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
 CHANGES = 5
-"""The step before which the first modification happens. Further modifications follow at the same interval."""
+"""The step before which the first modification happens.
+
+Further modifications follow at the same interval.
+"""
 
 
 class Net(nn.Module):
@@ -56,7 +59,9 @@ class BufferModule(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("bank", torch.randn(SAMPLES, 3, generator=torch.Generator().manual_seed(2)))
+        self.register_buffer(
+            "bank", torch.randn(SAMPLES, 3, generator=torch.Generator().manual_seed(2))
+        )
         self.register_buffer("lost", torch.zeros(SAMPLES))
         self.register_buffer("labels", torch.full((SAMPLES,), -1))
         self.register_buffer("visited", torch.zeros(SAMPLES, dtype=torch.bool))
@@ -110,7 +115,9 @@ def unfreeze(at: int, model: Any, optimizer: torch.optim.Optimizer) -> None:
         model.head.requires_grad_(False)
 
 
-def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any) -> None:
+def change(
+    case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, criterion: Any
+) -> None:
     """Apply the modification that the case makes before the micro-batches of step `at`."""
     if case == "unfrozen too early":
         unfreeze(at, model, optimizer)
@@ -138,7 +145,9 @@ def change(case: str, at: int, model: Any, optimizer: torch.optim.Optimizer, cri
     elif case == "pruned" and at == CHANGES:
         prune.l1_unstructured(model.second, "weight", amount=0.5)
     elif case == "masked" and at in (CHANGES, 6 * CHANGES):
-        prune.l1_unstructured(model.second, "weight", amount=0.5, importance_scores=model.second.weight_orig.detach())
+        prune.l1_unstructured(
+            model.second, "weight", amount=0.5, importance_scores=model.second.weight_orig.detach()
+        )
 
 
 def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[str]:
@@ -152,7 +161,14 @@ def train(ring: Any, gate: Any, case: str, pace: float = 0.0, **_: Any) -> list[
     teacher = copy.deepcopy(model).requires_grad_(False) if case == "teacher" else None
     optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
     values = declare(ring, model=model, optimizer=optimizer, criterion=criterion, grown=0)
-    declare(ring, **{name: one for name, one in {"keeping": keeping, "teacher": teacher}.items() if one is not None})
+    declare(
+        ring,
+        **{
+            name: one
+            for name, one in {"keeping": keeping, "teacher": teacher}.items()
+            if one is not None
+        },
+    )
     if keeping is not None:
         ring.merge("keeping.*", "mean")  # Later declarations take precedence.
         ring.merge("keeping.counted", "sum")
@@ -208,12 +224,17 @@ def digest(*modules: nn.Module) -> str:
     hasher = hashlib.sha256()
     for module in modules:
         for name, tensor in module.state_dict().items():
-            hasher.update(name.encode() + tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes())
+            hasher.update(
+                name.encode() + tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+            )
     return hasher.hexdigest()[:16]
 
 
 def fade(ring: Any, _gate: Any, **_: Any) -> int:
-    """Halve the weights before the micro-batches of each step. In a consistent snapshot, all weights are equal."""
+    """Halve the weights before the micro-batches of each step.
+
+    In a consistent snapshot, all weights are equal.
+    """
     model = nn.Linear(1, 8_000_000, bias=False)
     nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)

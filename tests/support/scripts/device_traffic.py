@@ -17,13 +17,18 @@ def train(ring: Any, _gate: Any, **_: Any) -> dict[str, float]:
     The result is the median over the steps, because five steps include redundant computation.
     """
     device = select_device("fake")
-    from support.fake_device import counters  # The import registers the device, so only workers may perform it.
+    # The import registers the device, so only workers may perform it.
+    from support.fake_device import counters
 
     data, model, optimizer = build(device)
     gradient_bytes = sum(parameter.nbytes for parameter in model.parameters())
     declare(ring, model=model, optimizer=optimizer)
     traffic: dict[str, list[float]] = {"to_host": [], "to_device": []}
-    options = {"micro_batch": SCHEDULE.micro_batch, "slots": SCHEDULE.slots, "epochs": SCHEDULE.epochs}
+    options = {
+        "micro_batch": SCHEDULE.micro_batch,
+        "slots": SCHEDULE.slots,
+        "epochs": SCHEDULE.epochs,
+    }
     for step in ring.steps(data, block_size=4, **options):
         for x, y in step:
             step.backward(nn.functional.mse_loss(model(x.to(device)), y.to(device)))

@@ -34,7 +34,8 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
             Path(f"pid-{os.getpid()}").touch()
             print("AT THE GATE")
             if Path("hang").exists():
-                ctypes.PyDLL(None).system(b"sleep 600")  # This holds the GIL, and runs no signal handler.
+                # This holds the GIL, and runs no signal handler.
+                ctypes.PyDLL(None).system(b"sleep 600")
             while not Path("gate").exists():
                 time.sleep(0.02)
 print("RESULT", model.weight.tolist())

@@ -1,4 +1,6 @@
-"""A training script that evaluates within a step, between steps, twice in a row, on a tiny dataset and at the end."""
+"""A training script that evaluates within a step, between steps, twice in a row, on a tiny dataset
+and at the end.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ SAMPLES, MICRO = 50, 4
 DATA = TensorDataset(torch.arange(float(SAMPLES)).unsqueeze(1))
 
 
-def train(ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = False, **_: Any) -> dict[str, Any]:
+def train(
+    ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = False, **_: Any
+) -> dict[str, Any]:
     """Train briefly, and return the exact results of each evaluation.
 
     The worker named by `lies` reports a wrong metric.
@@ -32,8 +36,11 @@ def train(ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = 
     def measure(batch: Any) -> dict[str, Any]:
         (x,) = batch
         time.sleep(slow)
-        loss = F.mse_loss(model(x), x)  # The model is in training mode, so dropout and batch norm are active.
-        return {"loss": loss, "large": ((x > 30).sum(), len(x))} | ({"rare": x.max()} if float(x[0]) < 9 else {})
+        # The model is in training mode, so dropout and batch norm are active.
+        loss = F.mse_loss(model(x), x)
+        return {"loss": loss, "large": ((x > 30).sum(), len(x))} | (
+            {"rare": x.max()} if float(x[0]) < 9 else {}
+        )
 
     def holding(point: str, at: int) -> Callable[[Any], dict[str, Any]]:
         """Return a metric function that the test can block in its `at`-th call."""
@@ -57,12 +64,20 @@ def train(ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = 
             step.backward(F.mse_loss(model(x), x))
         optimizer.step()
         if step.index == 3:
-            record("middle", ring.evaluate(DATA, holding("middle", 3), micro_batch=MICRO, name="middle"))
+            record(
+                "middle",
+                ring.evaluate(DATA, holding("middle", 3), micro_batch=MICRO, name="middle"),
+            )
             if gate.wanted("after middle"):
                 gate.hold("after middle")
             record("again", ring.evaluate(DATA, measure, micro_batch=MICRO, name="middle"))
             if stop:
                 break
-            record("tiny", ring.evaluate(TensorDataset(torch.ones(2, 1)), measure, micro_batch=2, name="tiny\nüß/"))
+            record(
+                "tiny",
+                ring.evaluate(
+                    TensorDataset(torch.ones(2, 1)), measure, micro_batch=2, name="tiny\nüß/"
+                ),
+            )
     record("end", ring.evaluate(DATA, holding("end", 2), micro_batch=MICRO, name="end"))
     return found

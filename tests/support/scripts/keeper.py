@@ -13,7 +13,9 @@ from support.worker.declaration import declare
 
 
 def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:
-    """Save the step index after each step, and return for each save whether this worker wrote the file."""
+    """Save the step index after each step, and return for each save whether this worker wrote the
+    file.
+    """
     model = torch.nn.Linear(2, 1)
     declare(ring, model=model)
     wrote = []
@@ -28,6 +30,10 @@ def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:
     for step in ring.steps(TensorDataset(torch.ones(8, 2)), micro_batch=2, slots=2, epochs=2):
         for (x,) in step:
             step.backward(model(x).mean())
-        wrote.append(ring.save({"step": step.index, "much": torch.full((5000,), float(step.index))}, Path(path)))
+        wrote.append(
+            ring.save(
+                {"step": step.index, "much": torch.full((5000,), float(step.index))}, Path(path)
+            )
+        )
         gate.hold_if_requested(step.index, -1)
     return wrote

@@ -17,19 +17,27 @@ from support.worker_group import Gate
 
 def digest(model: torch.nn.Module) -> str:
     """Return a digest of all parameters and buffers."""
-    return xxhash.xxh3_64_hexdigest(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
+    return xxhash.xxh3_64_hexdigest(
+        b"".join(t.numpy().tobytes() for t in model.state_dict().values())
+    )
 
 
-def train(gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any) -> Any:
-    """Train with 5 steps per epoch. Each worker in `leaves` breaks out of the loop after the given step.
+def train(
+    gate: Gate, *, leaves: Mapping[str, int], pause: float = 0.0, epochs: int = 4, **_other: Any
+) -> Any:
+    """Train with 5 steps per epoch.
+
+    Each worker in `leaves` breaks out of the loop after the given step.
 
     Returns:
-        The last step, the model's digest, and whether the worker is the main process. The step is -1 if the worker
-        exited without running the code after the loop.
+        The last step, the model's digest, and whether the worker is the main process. The step is
+        -1 if the worker exited without running the code after the loop.
     """
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
-    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    model = torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
+    )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     try:
         state = reknit.State(model=model, optimizer=optimizer)

@@ -18,7 +18,10 @@ SAMPLES = 150
 
 
 class Noisy(Dataset[Any]):
-    """A dataset that adds random noise to each sample. Loader processes append their pids to the file `note`."""
+    """A dataset that adds random noise to each sample.
+
+    Loader processes append their pids to the file `note`.
+    """
 
     def __init__(self, note: Path) -> None:
         self.note, self.owner = note, os.getpid()
@@ -52,7 +55,12 @@ class InconsistentSampler(Sampler[int]):
 
 
 def train(
-    ring: Any, gate: Any, processes: int = 0, start_method: str | None = None, lies: str = "", **_: Any
+    ring: Any,
+    gate: Any,
+    processes: int = 0,
+    start_method: str | None = None,
+    lies: str = "",
+    **_: Any,
 ) -> dict[str, Any]:
     """Train briefly, and return the weight sums and the last loss."""
     torch.manual_seed(0)
@@ -60,13 +68,24 @@ def train(
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
     declare(ring, model=model, optimizer=optimizer)
     data = Noisy(gate.directory / f"{ring.id}.loaders")
-    sampler = InconsistentSampler(lies=ring.id == lies) if lies else DistributedSampler(data, num_replicas=4, rank=0)
+    sampler = (
+        InconsistentSampler(lies=ring.id == lies)
+        if lies
+        else DistributedSampler(data, num_replicas=4, rank=0)
+    )
     loader = DataLoader(
-        data, batch_size=5, sampler=sampler, num_workers=processes, multiprocessing_context=start_method
+        data,
+        batch_size=5,
+        sampler=sampler,
+        num_workers=processes,
+        multiprocessing_context=start_method,
     )
     for step in ring.steps(loader, slots=4, epochs=2, seed=1):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             step.backward(F.mse_loss(model(x), y))
         optimizer.step()
-    return {"weights": [p.detach().double().sum().item().hex() for p in model.parameters()], "loss": step.loss}
+    return {
+        "weights": [p.detach().double().sum().item().hex() for p in model.parameters()],
+        "loss": step.loss,
+    }

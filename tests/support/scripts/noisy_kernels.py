@@ -1,4 +1,6 @@
-"""A training script with a kernel that flips the last bit of a gradient, as nondeterministic GPU kernels do."""
+"""A training script with a kernel that flips the last bit of a gradient, as nondeterministic GPU
+kernels do.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,17 @@ from support.cases import sha
 from support.worker.declaration import declare
 
 FAULT_STEP = 4
-"""A step with redundant computation. It follows the first steps, in which a noisy run is marked as inexact."""
+"""A step with redundant computation.
+
+It follows the first steps, in which a noisy run is marked as inexact.
+"""
 
 
 class FlipLastBit(torch.autograd.Function):
-    """The identity. Its backward pass flips the last bit of one element of the gradient, unless `index` is None."""
+    """The identity.
+
+    Its backward pass flips the last bit of one element of the gradient, unless `index` is None.
+    """
 
     @staticmethod
     def forward(ctx: Any, tensor: torch.Tensor, index: int | None) -> torch.Tensor:
@@ -49,12 +57,13 @@ def train(
     """Train on the workers w0, w1 and so on, and return a hash of the weights.
 
     Args:
-        noise: "always" flips a different bit in each call. "rarely" flips a bit on w1 in step 2 only. "per process"
-            flips the same bit in each call on the workers with odd numbers.
-        fault: What goes wrong on w1 from `FAULT_STEP` on: its "data" changes, it must "skip" its micro-batches, or its
-            "optimizer" computes a different update.
+        noise: "always" flips a different bit in each call. "rarely" flips a bit on w1 in step 2
+            only. "per process" flips the same bit in each call on the workers with odd numbers.
+        fault: What goes wrong on w1 from `FAULT_STEP` on: its "data" changes, it must "skip" its
+            micro-batches, or its "optimizer" computes a different update.
     """
-    if device == "fake":  # The import registers the device for the whole process, so only workers may perform it.
+    # The import registers the device for the whole process, so only workers may perform it.
+    if device == "fake":
         importlib.import_module("support.fake_device")
     torch.use_deterministic_algorithms(deterministic)
     torch.backends.cudnn.benchmark = benchmark

@@ -1,4 +1,6 @@
-"""A ring mode script for any type of device, and a plain loop that computes what its weights must be."""
+"""A ring mode script for any type of device, and a plain loop that computes what its weights must
+be.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def select_device(kind: str, worker: str = "0") -> torch.device:
 def build(device: torch.device) -> tuple[TensorDataset, nn.Module, torch.optim.Optimizer]:
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(SCHEDULE.samples, 8), torch.randn(SCHEDULE.samples, 1))
-    model = nn.Sequential(nn.Linear(8, 384), nn.Tanh(), nn.Linear(384, 385), nn.Tanh(), nn.Linear(385, 1)).to(device)
+    model = nn.Sequential(
+        nn.Linear(8, 384), nn.Tanh(), nn.Linear(384, 385), nn.Tanh(), nn.Linear(385, 1)
+    ).to(device)
     return data, model, torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
 
 
@@ -47,7 +51,11 @@ def train(ring: Any, gate: Any, *, device: str, block_size: int, **_: Any) -> di
     data, model, optimizer = build(target)
     declare(ring, model=model, optimizer=optimizer)
     trail = {}
-    options = {"micro_batch": SCHEDULE.micro_batch, "slots": SCHEDULE.slots, "epochs": SCHEDULE.epochs}
+    options = {
+        "micro_batch": SCHEDULE.micro_batch,
+        "slots": SCHEDULE.slots,
+        "epochs": SCHEDULE.epochs,
+    }
     for step in ring.steps(data, block_size=block_size, **options):
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
@@ -59,21 +67,31 @@ def train(ring: Any, gate: Any, *, device: str, block_size: int, **_: Any) -> di
 
 @functools.cache
 def plain_loop(device: str, block_size: int, dtype: torch.dtype = torch.float32) -> dict[str, str]:
-    """Return the hashes of a loop that adds the gradients in blocks. The fake device computes as the CPU does."""
+    """Return the hashes of a loop that adds the gradients in blocks.
+
+    The fake device computes as the CPU does.
+    """
     target = select_device("cpu" if device == "fake" else device)
     data, model, optimizer = build(target)
     parameters, trail, threads = list(model.parameters()), {}, torch.get_num_threads()
     torch.set_num_threads(1)
     for step in range(SCHEDULE.steps):
-        batches = [SCHEDULE.slot_samples(step, slot).tolist() for slot in range(SCHEDULE.used(step))]
+        batches = [
+            SCHEDULE.slot_samples(step, slot).tolist() for slot in range(SCHEDULE.used(step))
+        ]
         slots = []
         for ids in batches:
             x, y = (tensor.to(target) for tensor in data[ids])
             gradients = torch.autograd.grad(nn.functional.mse_loss(model(x), y), parameters)
-            slots.append([gradient.to(dtype) * (len(ids) / SCHEDULE.micro_batch) for gradient in gradients])
+            slots.append(
+                [gradient.to(dtype) * (len(ids) / SCHEDULE.micro_batch) for gradient in gradients]
+            )
         count = torch.tensor(sum(map(len, batches)) / SCHEDULE.micro_batch, device=target)
         for parameter, terms in zip(parameters, zip(*slots, strict=True), strict=True):
-            blocks = [functools.reduce(torch.add, terms[n : n + block_size]) for n in range(0, len(terms), block_size)]
+            blocks = [
+                functools.reduce(torch.add, terms[n : n + block_size])
+                for n in range(0, len(terms), block_size)
+            ]
             parameter.grad = functools.reduce(torch.add, blocks).float() / count
         optimizer.step()
         trail[str(step)] = weights_hash(model)

@@ -1,4 +1,6 @@
-"""A gloo process group with hooks for fault injection, and a script that records its use of process groups."""
+"""A gloo process group with hooks for fault injection, and a script that records its use of process
+groups.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from support import cases
 
 
 class Backend(GlooGroup):
-    """A gloo group that calls `tick` with the number of earlier exchanges, and `arrived` with each received tensor."""
+    """A gloo group that calls `tick` with the number of earlier exchanges, and `arrived` with each
+    received tensor.
+    """
 
     def __init__(
         self,
@@ -38,7 +42,9 @@ class Backend(GlooGroup):
 
 
 def train(ring: Any, gate: Any, **options: Any) -> Any:
-    """Run `cases.train`, and add the sizes of the process groups that were created to its result."""
+    """Run `cases.train`, and add the sizes of the process groups that were created to its
+    result.
+    """
     group_sizes = []
 
     def make(store: Store, rank: int, size: int, device: torch.device) -> GlooGroup:

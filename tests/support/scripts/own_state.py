@@ -18,13 +18,17 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
     """Train, and return the tracked values and the sums of the weights."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    values = declare(ring, model=model, optimizer=optimizer, begun=0, scale=1.0, losses=[], weights=torch.ones(2))
+    values = declare(
+        ring, model=model, optimizer=optimizer, begun=0, scale=1.0, losses=[], weights=torch.ones(2)
+    )
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=STEPS, seed=3):
         values.begun += 1  # A joining worker executes this line before it has received the state.
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)
-            step.backward(F.cross_entropy(model(x), y) * values.scale * values.weights[values.begun % 2])
+            step.backward(
+                F.cross_entropy(model(x), y) * values.scale * values.weights[values.begun % 2]
+            )
         optimizer.step()
         values.scale *= 0.98
         values.losses.append(step.loss)

@@ -28,7 +28,9 @@ def backward(step: Any, model: nn.Module, batch: Any) -> None:
 
 
 def lbfgs(gate: Any, **_: Any) -> list[str]:
-    """Train with L-BFGS, whose closure iterates over a step several times, and return the losses."""
+    """Train with L-BFGS, whose closure iterates over a step several times, and return the
+    losses.
+    """
     model = net()
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
     losses = []

@@ -1,4 +1,7 @@
-"""A worker that prepares a file once per machine. The first worker that tries is killed halfway through."""
+"""A worker that prepares a file once per machine.
+
+The first worker that tries is killed halfway through.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ from reknit.worker.ring.training.once_per_machine import once
 
 
 def prepare(directory: str, run_id: str) -> None:
-    """Write the file in two halves or wait for another worker to write it, and then record its content."""
+    """Write the file in two halves or wait for another worker to write it, and then record its
+    content.
+    """
     path = Path(directory)
     with once("file", run_id) as mine:
         if mine:

@@ -1,4 +1,6 @@
-"""Ways to request a micro-batch before the previous one was processed, and training scripts that use them."""
+"""Ways to request a micro-batch before the previous one was processed, and training scripts that
+use them.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from support.worker.declaration import declare
 
 
 def one_ahead(step: Any) -> Iterator[Any]:
-    """Hold the following micro-batch while the script processes the current one, as a CUDA prefetcher does."""
+    """Hold the following micro-batch while the script processes the current one, as a CUDA
+    prefetcher does.
+    """
     batches = iter(step)
     current = next(batches, None)
     while current is not None:
@@ -46,7 +50,10 @@ def train(ring: Any, _gate: Any, reader: str, slots: int, plain_backward: bool, 
 
 
 def continue_on_one_worker(ring: Any, _gate: Any, **_: Any) -> list[str]:
-    """Train and return the weight sums. In step 1, w1 leaves out its micro-batches without `step.skip`."""
+    """Train and return the weight sums.
+
+    In step 1, w1 leaves out its micro-batches without `step.skip`.
+    """
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     declare(ring, model=model, optimizer=optimizer)

@@ -1,7 +1,8 @@
 """A torchrun script that all-reduces in a loop and obeys commands from a test.
 
-Each rank writes `started-<restart count>-<world size>-<rank>.json`. It executes the file `command-<rank>` as Python
-code, and deletes it. All ranks exit when the file `finish` exists.
+Each rank writes `started-<restart count>-<world
+size>-<rank>.json`. It executes the file `command-<rank>` as Python code, and deletes it. All ranks
+exit when the file `finish` exists.
 """
 
 import json
@@ -24,10 +25,16 @@ def long_evaluation():
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-record = {"pid": os.getpid(), "preloaded": preloaded, "random": [torch.rand(1).item(), np.random.rand()]}
+record = {
+    "pid": os.getpid(),
+    "preloaded": preloaded,
+    "random": [torch.rand(1).item(), np.random.rand()],
+}
 draft = Path(f"draft-{os.getpid()}")
 draft.write_text(json.dumps(record | {"environment": dict(os.environ)}))
-draft.rename(f"started-{os.environ['TORCHELASTIC_RESTART_COUNT']}-{dist.get_world_size()}-{rank}.json")
+draft.rename(
+    f"started-{os.environ['TORCHELASTIC_RESTART_COUNT']}-{dist.get_world_size()}-{rank}.json"
+)
 finish = torch.zeros(1)
 while not finish.item():
     if (command := Path(f"command-{rank}")).exists():

@@ -1,4 +1,6 @@
-"""A training script for an IterableDataset, which shards files of different lengths with `get_worker_info`."""
+"""A training script for an IterableDataset, which shards files of different lengths with
+`get_worker_info`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ class Rows:
             raise StopIteration
         file, row = rows[self.at]
         self.at += 1
-        return torch.tensor([file, row / 90, self.epoch]) + 0.1 * torch.rand(3), torch.tensor([float(row % 2)])
+        return torch.tensor([file, row / 90, self.epoch]) + 0.1 * torch.rand(3), torch.tensor(
+            [float(row % 2)]
+        )
 
     def state_dict(self) -> dict[str, int]:
         return {"at": self.at}
@@ -69,4 +73,7 @@ def train(ring: Any, gate: Any, processes: int = 0, **_: Any) -> dict[str, Any]:
         optimizer.step()
         if step.ends_epoch:
             ends.append([step.index, step.epoch])
-    return {"weights": [p.detach().double().sum().item().hex() for p in model.parameters()], "ends": ends[-1:]}
+    return {
+        "weights": [p.detach().double().sum().item().hex() for p in model.parameters()],
+        "ends": ends[-1:],
+    }

@@ -1,4 +1,7 @@
-"""Trains in either mode until it is stopped, and logs the end of each step. The file `hang-<pid>` blocks a process."""
+"""Trains in either mode until it is stopped, and logs the end of each step.
+
+The file `hang-<pid>` blocks a process.
+"""
 
 import json
 import os
@@ -24,7 +27,9 @@ def compute() -> None:
 
 def log(step: int, size: int) -> None:
     with Path("steps.jsonl").open("a") as file:
-        file.write(json.dumps({"step": step, "time": time.time(), "pid": os.getpid(), "size": size}) + "\n")
+        file.write(
+            json.dumps({"step": step, "time": time.time(), "pid": os.getpid(), "size": size}) + "\n"
+        )
 
 
 if sys.argv[1] == "ring":
@@ -41,7 +46,9 @@ if sys.argv[1] == "ring":
 else:
     dist.init_process_group("gloo")
     ddp = torch.nn.parallel.DistributedDataParallel(model)
-    for index in reknit.State(model=ddp, optimizer=optimizer, snapshot_every=25).loop(range(100_000)):
+    for index in reknit.State(model=ddp, optimizer=optimizer, snapshot_every=25).loop(
+        range(100_000)
+    ):
         compute()
         optimizer.zero_grad()
         ddp(torch.ones(1, 4)).square().mean().backward()

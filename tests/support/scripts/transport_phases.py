@@ -1,4 +1,6 @@
-"""A ring mode script that can block in each phase of an all-reduce over a process group with several buckets."""
+"""A ring mode script that can block in each phase of an all-reduce over a process group with
+several buckets.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,11 @@ def _ignore(*_: Any) -> None:
 
 
 def _wrap(
-    owner: Any, name: str, *, before: Callable[..., None] = _ignore, after: Callable[..., None] = _ignore
+    owner: Any,
+    name: str,
+    *,
+    before: Callable[..., None] = _ignore,
+    after: Callable[..., None] = _ignore,
 ) -> None:
     """Make a function call hooks with its positional arguments, for the rest of this process."""
     original = getattr(owner, name)
@@ -33,18 +39,23 @@ def _wrap(
 
 
 def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str, str]:
-    """Run `on_device.train` with three buckets. In `hold_step`, block at the points that `WorkerGroup.want` selects.
+    """Run `on_device.train` with three buckets.
+
+    In `hold_step`, block at the points that `WorkerGroup.want` selects.
 
     The points are:
 
-    * ``backward``: with overlap, the backward pass has released the first two buckets, but not the third.
+    * ``backward``: with overlap, the backward pass has released the first two buckets, but not the
+      third.
     * ``assemble``: the worker has its gradients, but has not notified the other workers.
     * ``rendezvous``: the worker is creating the process group, but has not shared its address.
     * ``connect``: the workers have shared their addresses, but this worker has not connected.
     * ``partial_sums``: the first worker has sent one bucket, and no fully reduced bucket exists.
-    * ``reduced_buckets``: all partial sums have arrived, and only the last worker has all reduced buckets.
+    * ``reduced_buckets``: all partial sums have arrived, and only the last worker has all reduced
+      buckets.
     * ``trailer``: the worker has all reduced buckets.
-    * ``control_message``: the worker has received the decision for the step, but has not forwarded it.
+    * ``control_message``: the worker has received the decision for the step, but has not forwarded
+      it.
     """
     reducing = -1
 

@@ -1,7 +1,7 @@
 """A fake Kubernetes API server for scaling tests, with one StatefulSet and one indexed Job.
 
-Its responses have the format of Kubernetes 1.34. Like a real server, it rejects a missing token, a wrong content type,
-and an indexed Job whose `completions` and `parallelism` differ.
+Its responses have the format of Kubernetes 1.34. Like a real server, it rejects a missing token, a
+wrong content type, and an indexed Job whose `completions` and `parallelism` differ.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ NAMESPACE_PATH = "/namespaces/train"
 
 
 class ApiServer:
-    """A fake Kubernetes API server. `calls` records the method, path and body of each patch request."""
+    """A fake Kubernetes API server.
+
+    `calls` records the method, path and body of each patch request.
+    """
 
     def __init__(self) -> None:
         self.replicas = 1
@@ -34,8 +37,14 @@ class ApiServer:
     @contextlib.contextmanager
     def serving(self) -> Iterator[ApiServer]:
         routes = [
-            Route(f"/apis/apps/v1{NAMESPACE_PATH}/statefulsets/digits/scale", self._scale, methods=["GET", "PATCH"]),
-            Route(f"/apis/batch/v1{NAMESPACE_PATH}/jobs/digits", self._job, methods=["GET", "PATCH"]),
+            Route(
+                f"/apis/apps/v1{NAMESPACE_PATH}/statefulsets/digits/scale",
+                self._scale,
+                methods=["GET", "PATCH"],
+            ),
+            Route(
+                f"/apis/batch/v1{NAMESPACE_PATH}/jobs/digits", self._job, methods=["GET", "PATCH"]
+            ),
             Route("/{path:path}", self._not_found, methods=["GET", "PATCH", "PUT"]),
         ]
         server = uvicorn.Server(uvicorn.Config(Starlette(routes=routes), port=0, log_level="error"))
@@ -72,9 +81,15 @@ class ApiServer:
             return rejection
         spec = self.job | change.get("spec", {})
         if spec["parallelism"] != spec["completions"]:
-            return _status(422, "Invalid", 'Job.batch "digits" is invalid: spec.completions: field is immutable')
+            return _status(
+                422,
+                "Invalid",
+                'Job.batch "digits" is invalid: spec.completions: field is immutable',
+            )
         self.job = spec
-        return JSONResponse({"kind": "Job", "apiVersion": "batch/v1", "metadata": {"name": "digits"}, "spec": spec})
+        return JSONResponse(
+            {"kind": "Job", "apiVersion": "batch/v1", "metadata": {"name": "digits"}, "spec": spec}
+        )
 
     async def _not_found(self, request: Request) -> Response:
         name = request.url.path.rpartition("/")[2]
@@ -86,12 +101,20 @@ class ApiServer:
         if request.method == "GET":
             return {}, None
         if request.headers["content-type"] != "application/merge-patch+json":
-            return {}, _status(415, "UnsupportedMediaType", "the body of the request was in an unknown format")
+            return {}, _status(
+                415, "UnsupportedMediaType", "the body of the request was in an unknown format"
+            )
         change = await request.json()
         self.calls.append((request.method, request.url.path, change))
         return change, None
 
 
 def _status(code: int, reason: str, message: str) -> Response:
-    body = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": message, "reason": reason}
+    body = {
+        "kind": "Status",
+        "apiVersion": "v1",
+        "status": "Failure",
+        "message": message,
+        "reason": reason,
+    }
     return JSONResponse(body | {"code": code}, code)

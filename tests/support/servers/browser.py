@@ -34,7 +34,8 @@ __all__ = [
 
 CHROMIUM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 needs_chromium = pytest.mark.skipif(
-    not (CHROMIUM and DRIVER), reason="Chromium is not installed; run `apt install chromium chromium-driver`"
+    not (CHROMIUM and DRIVER),
+    reason="Chromium is not installed; run `apt install chromium chromium-driver`",
 )
 # The visible elements that extend beyond the screen, or that cut off their content horizontally.
 OVERFLOWING = """
@@ -48,18 +49,26 @@ return [...document.querySelectorAll("header *, main *")]
 
 
 class Page:
-    """Reads and clicks elements. Each is found and used in one script, because the page can replace it at any time."""
+    """Reads and clicks elements.
+
+    Each is found and used in one script, because the page can replace it at any time.
+    """
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
 
     def text(self, selector: str) -> str:
         seen = "[...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility())"
-        return self.driver.execute_script(f"return {seen}.map(e => e.innerText).join(' ')", selector)
+        return self.driver.execute_script(
+            f"return {seen}.map(e => e.innerText).join(' ')", selector
+        )
 
     def shows(self, selector: str, text: str, within: float = 120.0) -> None:
         until(
-            lambda: text in self.text(selector), f"{text!r} in {selector}: {self.text(selector)!r}", within, every=0.2
+            lambda: text in self.text(selector),
+            f"{text!r} in {selector}: {self.text(selector)!r}",
+            within,
+            every=0.2,
         )
 
     def click(self, selector: str) -> None:
@@ -68,15 +77,28 @@ class Page:
 
 
 @contextlib.contextmanager
-def chromium(width: int = 1280, height: int = 1000, *, dark: bool = False) -> Iterator[webdriver.Chrome]:
-    """Yield a headless browser with the given window size. Its console output is available through `errors`."""
+def chromium(
+    width: int = 1280, height: int = 1000, *, dark: bool = False
+) -> Iterator[webdriver.Chrome]:
+    """Yield a headless browser with the given window size.
+
+    Its console output is available through `errors`.
+    """
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
-    for flag in ("--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--hide-scrollbars"):
+    for flag in (
+        "--headless=new",
+        "--no-sandbox",
+        "--disable-dev-shm-usage",
+        "--disable-gpu",
+        "--hide-scrollbars",
+    ):
         options.add_argument(flag)
     options.add_argument(f"--window-size={width},{height}")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(executable_path=str(DRIVER)))
+    driver = webdriver.Chrome(
+        options=options, service=webdriver.ChromeService(executable_path=str(DRIVER))
+    )
     try:
         if dark:
             set_color_scheme(driver, dark=True)

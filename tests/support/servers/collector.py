@@ -82,7 +82,9 @@ class Collector:
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
         self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True)
+        self._thread = threading.Thread(
+            target=self._server.serve_forever, args=(0.05,), daemon=True
+        )
         self._thread.start()
 
     def _handle(self, request: BaseHTTPRequestHandler) -> None:
@@ -130,7 +132,10 @@ class Collector:
 
 @contextmanager
 def collector(*, busy: bool = False) -> Iterator[Collector]:
-    """Yield a collector, and close it on exit. A busy collector responds to every request with HTTP 503."""
+    """Yield a collector, and close it on exit.
+
+    A busy collector responds to every request with HTTP 503.
+    """
     instance = Collector(busy=busy)
     try:
         yield instance
@@ -153,7 +158,9 @@ def _spans_of(body: bytes) -> list[Span]:
                 start=span.start_time_unix_nano,
                 end=span.end_time_unix_nano,
                 attributes=_plain(span.attributes),
-                error=(span.status.message or "error") if span.status.code == Status.STATUS_CODE_ERROR else "",
+                error=(span.status.message or "error")
+                if span.status.code == Status.STATUS_CODE_ERROR
+                else "",
             )
             for scope in group.scope_spans
             for span in scope.spans
@@ -167,14 +174,20 @@ def _plain(pairs: Sequence[KeyValue]) -> dict[str, Any]:
 
 def _value(value: AnyValue) -> Any:
     kind = str(value.WhichOneof("value"))
-    return [_value(v) for v in value.array_value.values] if kind == "array_value" else getattr(value, kind)
+    return (
+        [_value(v) for v in value.array_value.values]
+        if kind == "array_value"
+        else getattr(value, kind)
+    )
 
 
 def moved(spans: Sequence[Span], host: Callable[[Span], str]) -> dict[str, int]:
-    """Return the spans for which Jaeger warns about clock skew, with the adjustment of each in nanoseconds.
+    """Return the spans for which Jaeger warns about clock skew, with the adjustment of each in
+    nanoseconds.
 
-    Jaeger compares a span with its parent only if their hosts differ or are unknown. A span that is longer than its
-    parent may end later but must not start earlier. Any other span must be within its parent, or Jaeger centers it.
+    Jaeger compares a span with its parent only if their hosts differ or are unknown. A span that is
+    longer than its parent may end later but must not start earlier. Any other span must be within
+    its parent, or Jaeger centers it.
 
     Args:
         spans: The spans of one trace.

@@ -1,7 +1,10 @@
-"""The server of `support.faulty_file_system`. Its arguments are the mount point and the directory to mirror.
+"""The server of `support.faulty_file_system`.
 
-The server prints a line when it is ready. Each line of its input is a `Fault` as JSON, or `null` to keep the current
-fault. It replies with the number of operations that the fault has affected, and exits at the end of its input.
+Its arguments are the mount point and the directory to mirror.
+
+The server prints a line when it is ready. Each line of its input is a `Fault` as JSON, or `null` to
+keep the current fault. It replies with the number of operations that the fault has affected, and
+exits at the end of its input.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ class Fault:
 
 
 class Mirror(mfusepy.Operations):
-    """Applies the current fault to each operation, and then performs it in the backing directory."""
+    """Applies the current fault to each operation, and then performs it in the backing
+    directory.
+    """
 
     use_ns = True
 
@@ -78,7 +83,11 @@ class Mirror(mfusepy.Operations):
 
     def getattr(self, path, fh=None):
         status = self._reach(path).lstat()
-        times = {"st_atime": status.st_atime_ns, "st_mtime": status.st_mtime_ns, "st_ctime": status.st_ctime_ns}
+        times = {
+            "st_atime": status.st_atime_ns,
+            "st_mtime": status.st_mtime_ns,
+            "st_ctime": status.st_ctime_ns,
+        }
         return _fields(status, "st_") | times
 
     def statfs(self, path):
@@ -160,7 +169,9 @@ def _fields(result: object, prefix: str) -> dict[str, int]:
 
 
 def _is_caller_killed() -> bool:
-    """Return whether the calling thread has a pending SIGKILL, as all threads of a terminating process have."""
+    """Return whether the calling thread has a pending SIGKILL, as all threads of a terminating
+    process have.
+    """
     _user, _group, thread = mfusepy.fuse_get_context()
     try:
         status = Path(f"/proc/{thread}/status").read_text()

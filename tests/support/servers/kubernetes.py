@@ -1,7 +1,9 @@
-"""Runs a real Kubernetes control plane (etcd, API server, controllers) on loopback, with a fake kubelet.
+"""Runs a real Kubernetes control plane (etcd, API server, controllers) on loopback, with a fake
+kubelet.
 
-The fake kubelet runs each pod's container as a process with its own address (127.0.0.x). It resolves variables, secrets
-and volumes, runs the readiness probe, terminates deleted pods, and reports pod status to the API server.
+The fake kubelet runs each pod's container as a process with its own address (127.0.0.x). It
+resolves variables, secrets and volumes, runs the readiness probe, terminates deleted pods, and
+reports pod status to the API server.
 """
 
 from __future__ import annotations
@@ -45,7 +47,11 @@ class Kubernetes:
         self.port, self.nats, self._etcd, self._peer, self._rendezvous = free_ports(5)
         self.server = f"https://127.0.0.1:{self.port}"
         self.api = httpx.Client(
-            base_url=self.server, verify=False, headers={"Authorization": "Bearer t"}, timeout=60, trust_env=False
+            base_url=self.server,
+            verify=False,
+            headers={"Authorization": "Bearer t"},
+            timeout=60,
+            trust_env=False,
         )
         self.processes: dict[str, subprocess.Popen[bytes]] = {}  # Keyed by pod UID.
         self.over = threading.Event()
@@ -54,9 +60,13 @@ class Kubernetes:
 
     def start(self) -> None:
         at, etcd = self.directory, f"http://127.0.0.1:{self._etcd}"
-        subprocess.run(["openssl", "genrsa", "-out", at / "key", "2048"], check=True, capture_output=True)
+        subprocess.run(
+            ["openssl", "genrsa", "-out", at / "key", "2048"], check=True, capture_output=True
+        )
         (at / "tokens").write_text("t,admin,admin,system:masters\n")
-        self.kubectl("config", "set-cluster", "c", f"--server={self.server}", "--insecure-skip-tls-verify")
+        self.kubectl(
+            "config", "set-cluster", "c", f"--server={self.server}", "--insecure-skip-tls-verify"
+        )
         self.kubectl("config", "set-credentials", "u", "--token=t")
         self.kubectl("config", "set-context", "c", "--cluster=c", "--user=u", "--namespace=reknit")
         self.kubectl("config", "use-context", "c")
@@ -66,15 +76,22 @@ class Kubernetes:
                 f" --listen-peer-urls=http://127.0.0.1:{self._peer}"
             ),
             (
-                f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={self.port}"
-                " --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens"
-                " --authorization-mode=RBAC --service-account-key-file=key --service-account-signing-key-file=key"
-                " --service-account-issuer=test --cert-dir=certs"
+                f"kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 "
+                f"--secure-port={self.port} --advertise-address=127.0.0.1 "
+                "--endpoint-reconciler-type=none --token-auth-file=tokens "
+                "--authorization-mode=RBAC --service-account-key-file=key "
+                "--service-account-signing-key-file=key --service-account-issuer=test "
+                "--cert-dir=certs"
             ),
         ):
             self._spawn(command.split()[0], command.split(), {})
         until(lambda: self.answers("/readyz"), "the API server", 120)
-        flags = ["--kubeconfig=kubeconfig", "--secure-port=0", "--leader-elect=false", f"--controllers={CONTROLLERS}"]
+        flags = [
+            "--kubeconfig=kubeconfig",
+            "--secure-port=0",
+            "--leader-elect=false",
+            f"--controllers={CONTROLLERS}",
+        ]
         self._spawn("controllers", ["kube-controller-manager", *flags], {})
 
     def answers(self, url: str) -> bool:
@@ -84,7 +101,9 @@ class Kubernetes:
 
     def kubectl(self, *words: object, given: str = "") -> str:
         command = ["kubectl", "--kubeconfig=kubeconfig", "--cache-dir=cache", *map(str, words)]
-        done = subprocess.run(command, cwd=self.directory, input=given, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command, cwd=self.directory, input=given, capture_output=True, text=True, check=False
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -92,7 +111,10 @@ class Kubernetes:
         return self.api.get(f"{SPACE}/pods", params={"labelSelector": selector}).json()["items"]
 
     def outcome(self) -> str | None:
-        """Return "Complete" or "Failed" if the test's Job has ended. Until then, its pods are replaced if they exit."""
+        """Return "Complete" or "Failed" if the test's Job has ended.
+
+        Until then, its pods are replaced if they exit.
+        """
         for job in self.api.get(JOBS).json()["items"]:
             for condition in job["status"].get("conditions", []):
                 if condition["type"] in ("Complete", "Failed") and condition["status"] == "True":
@@ -102,7 +124,9 @@ class Kubernetes:
     def _spawn(self, name: str, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
         with (self.directory / f"{name}.log").open("ab") as log:
             command = ["setpriv", "--pdeathsig", "KILL", *command]
-            return subprocess.Popen(command, cwd=self.directory, env=self._env | env, stdout=log, stderr=log)
+            return subprocess.Popen(
+                command, cwd=self.directory, env=self._env | env, stdout=log, stderr=log
+            )
 
     # The fake kubelet
 
@@ -115,7 +139,10 @@ class Kubernetes:
         meta, (container,) = pod["metadata"], pod["spec"]["containers"]
         url, uid = f"{SPACE}/pods/{meta['name']}", meta["uid"]
         if uid not in self.processes:
-            self.api.post(f"{url}/binding", json={"metadata": {"name": meta["name"]}, "target": {"name": "machine"}})
+            self.api.post(
+                f"{url}/binding",
+                json={"metadata": {"name": meta["name"]}, "target": {"name": "machine"}},
+            )
             pod["status"]["podIP"] = next(self._addresses)
             self.processes[uid] = self._run(pod, container)
         if "deletionTimestamp" in meta and uid not in self._terminating:
@@ -123,12 +150,20 @@ class Kubernetes:
             self.processes[uid].terminate()
         code, address = self.processes[uid].poll(), pod["status"]["podIP"]
         probe = container["readinessProbe"]["httpGet"] if container["name"] == "node" else None
-        ready = code is None and (not probe or self.answers(f"http://{address}:{probe['port']}{probe['path']}"))
+        ready = code is None and (
+            not probe or self.answers(f"http://{address}:{probe['port']}{probe['path']}")
+        )
         phase = {None: "Running", 0: "Succeeded"}.get(code, "Failed")
         if (phase, ready) != (pod["status"]["phase"], is_ready(pod)):
-            status = {"phase": phase, "podIP": address, "conditions": [{"type": "Ready", "status": str(ready)}]}
+            status = {
+                "phase": phase,
+                "podIP": address,
+                "conditions": [{"type": "Ready", "status": str(ready)}],
+            }
             kind = {"Content-Type": "application/strategic-merge-patch+json"}
-            self.api.patch(f"{url}/status", content=json.dumps({"status": status}), headers=kind).raise_for_status()
+            self.api.patch(
+                f"{url}/status", content=json.dumps({"status": status}), headers=kind
+            ).raise_for_status()
         if code is not None and uid in self._terminating:
             self.api.delete(url, params={"gracePeriodSeconds": 0})
 
@@ -138,12 +173,17 @@ class Kubernetes:
 
     def _run(self, pod: dict[str, Any], container: dict[str, Any]) -> subprocess.Popen[bytes]:
         name, address = pod["metadata"]["name"], pod["status"]["podIP"]
-        replacements = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {"0.0.0.0": address}
-        replacements |= {"standalone-0.standalone": "127.0.0.1", "29500": str(self._rendezvous)}  # There is no DNS.
+        replacements = dict.fromkeys(("nats:4222", "0.0.0.0:4222"), f"127.0.0.1:{self.nats}") | {
+            "0.0.0.0": address
+        }
+        # There is no DNS.
+        replacements |= {"standalone-0.standalone": "127.0.0.1", "29500": str(self._rendezvous)}
         env = {"REKNIT_HOME": f"{self._env['REKNIT_HOME']}/{name}"}
 
         def substitute(text: str) -> str:
-            text = re.sub("|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], text)
+            text = re.sub(
+                "|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], text
+            )
             return re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text)
 
         volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
@@ -155,11 +195,15 @@ class Kubernetes:
             directory.mkdir(parents=True, exist_ok=True)
             files = self._secret(volume["secret"]["secretName"]) if "secret" in volume else {}
             if "configMap" in volume:
-                files = self.api.get(f"{SPACE}/configmaps/{volume['configMap']['name']}").json()["data"]
+                files = self.api.get(f"{SPACE}/configmaps/{volume['configMap']['name']}").json()[
+                    "data"
+                ]
             for file, text in files.items():
                 (directory / file).write_text(substitute(text))
             replacements[mount["mountPath"]] = str(directory)
-        fields = {f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()}
+        fields = {
+            f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()
+        }
         for entry in container["env"]:
             match entry:
                 case {"valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}:
@@ -173,14 +217,24 @@ class Kubernetes:
 
 
 def is_ready(pod: dict[str, Any]) -> bool:
-    return any((c["type"], c["status"]) == ("Ready", "True") for c in pod["status"].get("conditions", []))
+    return any(
+        (c["type"], c["status"]) == ("Ready", "True") for c in pod["status"].get("conditions", [])
+    )
 
 
 @contextlib.contextmanager
 def cluster(sandbox: Sandbox) -> Iterator[Kubernetes]:
     """Yield a running Kubernetes cluster, or skip the test if the required programs are missing."""
-    if not all(map(shutil.which, ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl"))):
-        pytest.skip("requires etcd, kubernetes-server, kubernetes-client and openssl (available from conda-forge)")
+    if not all(
+        map(
+            shutil.which,
+            ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl"),
+        )
+    ):
+        pytest.skip(
+            "requires etcd, kubernetes-server, kubernetes-client and openssl (available from "
+            "conda-forge)"
+        )
     kubernetes = Kubernetes(sandbox)
     kubelet = threading.Thread(target=kubernetes.kubelet)
     try:
@@ -193,5 +247,6 @@ def cluster(sandbox: Sandbox) -> Iterator[Kubernetes]:
         if kubelet.ident is not None:
             kubelet.join()
         sandbox.clean()
-        for log in sorted(sandbox.directory.glob("*.log")):  # pytest shows this output if the test fails.
+        # pytest shows this output if the test fails.
+        for log in sorted(sandbox.directory.glob("*.log")):
             print(f"--- {log.name}\n{log.read_text()[-800:]}")

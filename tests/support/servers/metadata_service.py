@@ -1,4 +1,6 @@
-"""A fake of the preemption endpoints of the AWS, Google Cloud and Azure metadata services, with their header checks."""
+"""A fake of the preemption endpoints of the AWS, Google Cloud and Azure metadata services, with
+their header checks.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,10 @@ TOKEN = "AQAEA-token"
 
 
 class MetadataService:
-    """A fake cloud metadata service. Tests can change its responses at any time through the attributes."""
+    """A fake cloud metadata service.
+
+    Tests can change its responses at any time through the attributes.
+    """
 
     def __init__(self) -> None:
         self.instance_action = ""  # The AWS response. An empty string results in HTTP 404.
@@ -25,13 +30,25 @@ class MetadataService:
         """Return the HTTP status and body for a request."""
         match method, path.partition("?")[0]:
             case "PUT", "/latest/api/token":
-                return (200, TOKEN) if headers.get("x-aws-ec2-metadata-token-ttl-seconds") else (400, "")
+                return (
+                    (200, TOKEN)
+                    if headers.get("x-aws-ec2-metadata-token-ttl-seconds")
+                    else (400, "")
+                )
             case "GET", "/latest/meta-data/spot/instance-action":
                 if headers.get("x-aws-ec2-metadata-token") != TOKEN:
                     return 401, "Unauthorized"
-                return (200, self.instance_action) if self.instance_action else (404, "<html>Not Found</html>")
+                return (
+                    (200, self.instance_action)
+                    if self.instance_action
+                    else (404, "<html>Not Found</html>")
+                )
             case "GET", "/computeMetadata/v1/instance/preempted":
-                return (200, self.preempted) if headers.get("metadata-flavor") == "Google" else (403, "Forbidden")
+                return (
+                    (200, self.preempted)
+                    if headers.get("metadata-flavor") == "Google"
+                    else (403, "Forbidden")
+                )
             case "GET", "/metadata/instance/compute/name" if headers.get("metadata") == "true":
                 return 200, "set_3"
             case "GET", "/metadata/scheduledevents" if headers.get("metadata") == "true":

@@ -1,7 +1,8 @@
 """Runs a real three-node Slurm cluster (munged, slurmctld and three slurmd) in separate namespaces.
 
-The partition `high` preempts `low` after a grace time. In `shared`, two jobs fit on one node. All daemons and jobs are
-killed when the init process of the PID namespace exits, which happens when the test process exits.
+The partition `high` preempts `low` after a grace time. In `shared`, two jobs fit on one node. All
+daemons and jobs are killed when the init process of the PID namespace exits, which happens when the
+test process exits.
 """
 
 from __future__ import annotations
@@ -72,11 +73,21 @@ class Slurm:
 
     def __init__(self, directory: Path, pid: int, env: dict[str, str]) -> None:
         self.directory, self.env = directory, env
-        self._enter = ["nsenter", "-t", str(pid), "-n", "-m", "-u", f"--pid=/proc/{pid}/ns/pid_for_children"]
+        self._enter = [
+            "nsenter",
+            "-t",
+            str(pid),
+            "-n",
+            "-m",
+            "-u",
+            f"--pid=/proc/{pid}/ns/pid_for_children",
+        ]
 
     def __call__(self, *command: object, **env: str) -> str:
         words = [*self._enter, "env", "-C", str(self.directory), *map(str, command)]
-        done = subprocess.run(words, env=self.env | env, capture_output=True, text=True, check=False, timeout=120)
+        done = subprocess.run(
+            words, env=self.env | env, capture_output=True, text=True, check=False, timeout=120
+        )
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
 
@@ -87,14 +98,22 @@ class Slurm:
     def outcome(self) -> str | None:
         """Return the states of the jobs if all have ended, and None otherwise."""
         states = self("squeue", "-hr", "-tall", "-o%T").split()
-        return f"Slurm jobs: {states}" if states and set(states) <= {"COMPLETED", "FAILED", "CANCELLED"} else None
+        return (
+            f"Slurm jobs: {states}"
+            if states and set(states) <= {"COMPLETED", "FAILED", "CANCELLED"}
+            else None
+        )
 
 
 @contextlib.contextmanager
 def cluster() -> Iterator[Slurm]:
     """Yield a running Slurm cluster, or skip the test if Slurm or root privileges are missing."""
-    if os.geteuid() or not all(map(shutil.which, ("slurmctld", "slurmd", "sbatch", "munged", "ip"))):
-        pytest.skip("requires root and `apt-get install slurmctld slurmd slurm-client munge iproute2`")
+    if os.geteuid() or not all(
+        map(shutil.which, ("slurmctld", "slurmd", "sbatch", "munged", "ip"))
+    ):
+        pytest.skip(
+            "requires root and `apt-get install slurmctld slurmd slurm-client munge iproute2`"
+        )
     with tempfile.TemporaryDirectory(prefix="slurm-") as at:
         directory = Path(at)
         directory.chmod(0o1777)
@@ -103,11 +122,16 @@ def cluster() -> Iterator[Slurm]:
         env = {"PATH": path, "HOME": at, "SLURM_CONF": f"{at}/slurm.conf", "LANG": "C.UTF-8"}
         boot = BOOT.format(at=at, address=ADDRESS, python=sys.base_prefix)
         command = ["unshare", "-n", "-u", "-p", "--mount-proc", "--kill-child", "bash", "-c", boot]
-        with subprocess.Popen(command, cwd=at, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as first:
+        with subprocess.Popen(
+            command, cwd=at, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as first:
             try:
                 assert first.stdout.readline() == b"up\n"
                 slurm = Slurm(directory, first.pid, env)
-                until(lambda: slurm("sinfo", "-h", "-plow", "-o%D %T").strip() == "3 idle", "three idle nodes")
+                until(
+                    lambda: slurm("sinfo", "-h", "-plow", "-o%D %T").strip() == "3 idle",
+                    "three idle nodes",
+                )
                 with background.tracking(slurm.outcome):
                     yield slurm
             finally:

@@ -32,6 +32,8 @@ class WebhookReceiver:
         if ok:
             self.bodies.append(json.loads(body))
         status = "204 No Content" if ok else "503 Busy"
-        writer.write(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
+        writer.write(
+            f"HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode()
+        )
         await writer.drain()
         writer.close()

@@ -1,4 +1,5 @@
-"""Generates valid random event histories with failures, joins, lost results, restores, and duplicate or late records.
+"""Generates valid random event histories with failures, joins, lost results, restores, and
+duplicate or late records.
 
 The sample ledger must accept every generated history. Tests inject a fault by modifying one event.
 """
@@ -39,14 +40,24 @@ def member(worker: str, incarnation: int = 1, role: str = "active", node: str = 
     )
 
 
-def registered(worker: str, terms: Terms, run: str = "r1", incarnation: int = 1, node: str = "") -> WorkerRegistered:
+def registered(
+    worker: str, terms: Terms, run: str = "r1", incarnation: int = 1, node: str = ""
+) -> WorkerRegistered:
     m = member(worker, incarnation, node=node)
     return WorkerRegistered(
-        worker=worker, incarnation=incarnation, node=m.node, run=run, pid=m.pid, address=m.address, terms=terms
+        worker=worker,
+        incarnation=incarnation,
+        node=m.node,
+        run=run,
+        pid=m.pid,
+        address=m.address,
+        terms=terms,
     )
 
 
-def world(generation: int, *members: Member, run: str = "r1", status: str = "running", **more: object) -> WorldChanged:
+def world(
+    generation: int, *members: Member, run: str = "r1", status: str = "running", **more: object
+) -> WorldChanged:
     return WorldChanged(generation=generation, run=run, status=status, members=members, **more)
 
 
@@ -57,7 +68,10 @@ def chain_of(step: int, seed: int = 0) -> int:
 
 @dataclasses.dataclass
 class History:
-    """The event history of a simulated run. Each method appends the events that the workers would publish."""
+    """The event history of a simulated run.
+
+    Each method appends the events that the workers would publish.
+    """
 
     terms: Terms
     workers: list[str]
@@ -79,13 +93,17 @@ class History:
     def change(self, added: tuple[str, ...] = (), removed: tuple[str, ...] = ()) -> None:
         self.generation += 1
         members = [member(w) for w in self.workers]
-        self.events.append(world(self.generation, *members, run=self.run, added=added, removed=removed))
+        self.events.append(
+            world(self.generation, *members, run=self.run, added=added, removed=removed)
+        )
 
     def ranges(self, rng: random.Random) -> tuple[Range, ...]:
         weights = [rng.choice((1.0, 1.0, 3.0)) for _ in self.workers]
         return split(self.terms.slots, self.workers, weights)
 
-    def record(self, first: int, last: int, ranges: tuple[Range, ...], again: int = 0) -> StepsCommitted:
+    def record(
+        self, first: int, last: int, ranges: tuple[Range, ...], again: int = 0
+    ) -> StepsCommitted:
         chains = tuple(chain_of(s, self.terms.seed) for s in range(first, last + 1))
         return StepsCommitted(
             run=self.run,
@@ -99,7 +117,9 @@ class History:
             computed_again=again,
         )
 
-    def commit(self, rng: random.Random, *, ranges: tuple[Range, ...] | None = None, again: int = 0) -> None:
+    def commit(
+        self, rng: random.Random, *, ranges: tuple[Range, ...] | None = None, again: int = 0
+    ) -> None:
         last = min(self.step + rng.choice((1, 1, 2, 5)), self.schedule.steps) - 1
         if again:
             last = self.step
@@ -115,8 +135,8 @@ class History:
         before = self.ranges(rng)
         first_died = gone == self.workers[0]
         if first_died and self.step < self.schedule.steps:
-            # The step is committed but its record is delayed. The next first worker publishes a duplicate, which
-            # arrives earlier.
+            # The step is committed but its record is delayed. The next first worker publishes a
+            # duplicate, which arrives earlier.
             record = self.record(self.step, self.step, before)
             self.step += 1
             self.late.append(record)
@@ -131,13 +151,17 @@ class History:
             self.commit(rng, ranges=taken, again=again)
 
     def lose_result(self, rng: random.Random) -> None:
-        """Kill the only worker that has the latest published result, so that the other workers recompute the step."""
+        """Kill the only worker that has the latest published result, so that the other workers
+        recompute the step.
+        """
         if self.step >= self.schedule.steps or len(self.workers) < 2:
             return
         self.events.append(self.record(self.step, self.step, self.ranges(rng)))
         gone = self.workers.pop(0)
         self.change(removed=(gone,))
-        self.events.append(self.record(self.step, self.step, self.ranges(rng), again=self.terms.slots))
+        self.events.append(
+            self.record(self.step, self.step, self.ranges(rng), again=self.terms.slots)
+        )
         self.step += 1
 
     def join(self, _rng: random.Random) -> None:
@@ -146,16 +170,23 @@ class History:
         self.events.append(registered(new, self.terms, self.run))
         self.workers.append(new)
         self.change(added=(new,))
-        self.events.append(WorkerCaughtUp(worker=new, incarnation=1, generation=self.generation, step=self.step))
+        self.events.append(
+            WorkerCaughtUp(worker=new, incarnation=1, generation=self.generation, step=self.step)
+        )
 
     def save(self, _rng: random.Random) -> None:
         self.saved = self.step
         self.events.append(
-            CheckpointCommitted(checkpoint=f"c{self.step}", step=self.step, path="p", bytes=1, seconds=0.1)
+            CheckpointCommitted(
+                checkpoint=f"c{self.step}", step=self.step, path="p", bytes=1, seconds=0.1
+            )
         )
 
     def lose_all(self, rng: random.Random) -> None:
-        """Replace all workers and restore the latest checkpoint. A record of the lost steps may still arrive later."""
+        """Replace all workers and restore the latest checkpoint.
+
+        A record of the lost steps may still arrive later.
+        """
         if rng.random() < 0.5 and self.step < self.schedule.steps:
             self.late.append(self.record(self.step, self.step, self.ranges(rng)))
         gone = tuple(self.workers)
@@ -189,7 +220,9 @@ def dataclasses_replace(record: StepsCommitted, **change: object) -> StepsCommit
     return msgspec.structs.replace(record, **change)
 
 
-def taken_over(before: tuple[Range, ...], gone: str, left: list[str]) -> tuple[tuple[Range, ...], int]:
+def taken_over(
+    before: tuple[Range, ...], gone: str, left: list[str]
+) -> tuple[tuple[Range, ...], int]:
     """Split the slots of the worker `gone` between its neighbors.
 
     Return the new ranges and the number of moved slots.
@@ -202,7 +235,9 @@ def taken_over(before: tuple[Range, ...], gone: str, left: list[str]) -> tuple[t
     left_worker = ranges[at - 1].worker if at > 0 else ""
     right_worker = ranges[at].worker if at < len(ranges) else ""
     if not left_worker and not right_worker:
-        return (Range(worker=left[0], first=orphan.first, end=orphan.end),), orphan.end - orphan.first
+        return (
+            Range(worker=left[0], first=orphan.first, end=orphan.end),
+        ), orphan.end - orphan.first
     middle = (orphan.first + orphan.end) // 2
     if not left_worker:
         middle = orphan.first
@@ -229,7 +264,9 @@ def random_history(seed: int, *, finish: bool = True) -> History:
     history = History(terms, [f"w-{i}" for i in range(rng.randint(1, 4))])
     for _ in range(rng.randint(0, 25)):
         if len(history.workers) > 1:
-            what = rng.choice(("commit", "commit", "lose_one", "lose_result", "join", "save", "lose_all"))
+            what = rng.choice(
+                ("commit", "commit", "lose_one", "lose_result", "join", "save", "lose_all")
+            )
         else:
             what = rng.choice(("commit", "commit", "join", "save", "lose_all"))
         getattr(history, what)(rng)

@@ -12,11 +12,15 @@ from reknit.job.ledger.report import Proof
 from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
-TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)  # 5 steps per epoch. The last step has 2 samples.
+# 5 steps per epoch. The last step has 2 samples.
+TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)
 
 
 def baseline_events(finish: bool = True, steps: int = 10) -> list[Event]:
-    """Return the events of a two-worker run with one record per step. Step `s` has the sequence number `s + 5`."""
+    """Return the events of a two-worker run with one record per step.
+
+    Step `s` has the sequence number `s + 5`.
+    """
     events: list[Event] = [JobSubmitted(run="r1", script="t.py")]
     events += [registered("a", TERMS), registered("b", TERMS), world(1, member("a"), member("b"))]
     for step in range(steps):
@@ -35,7 +39,10 @@ def baseline_events(finish: bool = True, steps: int = 10) -> list[Event]:
 
 
 def read_with(recent: int, events: list[Event]) -> tuple[Proof, int]:
-    """Verify the events while keeping only `recent` records in memory. Return the proof and the number of passes."""
+    """Verify the events while keeping only `recent` records in memory.
+
+    Return the proof and the number of passes.
+    """
     times = 0
 
     async def log(sink: Callable[[Logged], None]) -> None:

@@ -1,4 +1,6 @@
-"""Drives a reducer without a broker, and feeds its published events back to it as the service runner does."""
+"""Drives a reducer without a broker, and feeds its published events back to it as the service
+runner does.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ S = TypeVar("S")
 class ReducerHarness(Generic[S]):
     """A reducer with an in-memory event log for one job.
 
-    `publish` appends events from other publishers, and `tick` advances the time. The reducer's own events are stored
-    under the broker's rules (deduplication by ID and compare-and-set) and then passed back to it. If `lose` is set,
-    they are dropped.
+    `publish` appends events from other publishers, and `tick` advances the time. The reducer's own
+    events are stored under the broker's rules (deduplication by ID and compare-and-set) and then
+    passed back to it. If `lose` is set, they are dropped.
     """
 
     decide: Callable[[S, ReducerInput], Decision[S]]
@@ -49,9 +51,13 @@ class ReducerHarness(Generic[S]):
         return self.published[before:]
 
     def replayed(self, fresh: S) -> S:
-        """Replay the event log into the state `fresh`, as a restarted service does, and return the result."""
+        """Replay the event log into the state `fresh`, as a restarted service does, and return the
+        result.
+        """
         for seq, (event, id_) in enumerate(self.log, start=1):
-            decision = self.decide(fresh, ReducerInput(self.job, event, self.now, seq, live=False, trace="t", id=id_))
+            decision = self.decide(
+                fresh, ReducerInput(self.job, event, self.now, seq, live=False, trace="t", id=id_)
+            )
             assert isinstance(decision, Decision)
             fresh = decision.state
         return fresh
@@ -80,6 +86,9 @@ class ReducerHarness(Generic[S]):
         assert isinstance(out.event, Event)
         if any(id_ == out.id for _, id_ in self.log):
             return
-        last = max((i for i, (e, _) in enumerate(self.log, 1) if kind_of(e) == kind_of(out.event)), default=0)
+        last = max(
+            (i for i, (e, _) in enumerate(self.log, 1) if kind_of(e) == kind_of(out.event)),
+            default=0,
+        )
         if out.expect_last is None or out.expect_last == last:
             self._append(out.event, out.id)

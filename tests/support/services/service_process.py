@@ -31,12 +31,17 @@ class ServiceProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
-        self._env.setdefault("REKNIT_HOME", self._cleanup.enter_context(tempfile.TemporaryDirectory()))
+        self._env.setdefault(
+            "REKNIT_HOME", self._cleanup.enter_context(tempfile.TemporaryDirectory())
+        )
         self.start()
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self.kill()
         self._cleanup.close()
@@ -47,7 +52,9 @@ class ServiceProcess:
         return self._process.pid
 
     def start(self) -> None:
-        self._process = subprocess.Popen([sys.executable, "-m", f"reknit.services.{self.name}"], env=self._env)
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", f"reknit.services.{self.name}"], env=self._env
+        )
 
     def kill(self) -> None:
         assert self._process is not None
@@ -61,7 +68,9 @@ class ServiceProcess:
 
 
 async def ready(bus: Bus, name: str, pid: int, timeout: float = 30.0) -> dict[str, Any]:
-    """Wait until the service with the given pid has replayed the event log, and return its reply to a ping."""
+    """Wait until the service with the given pid has replayed the event log, and return its reply to
+    a ping.
+    """
     deadline = asyncio.get_running_loop().time() + timeout
     while True:
         try:

@@ -68,7 +68,9 @@ class MonitoredJob(ReducerHarness[View]):
             for worker in self.workers:
                 if worker not in silent:
                     self.heartbeat(
-                        self._heartbeat(worker, {f: by[worker] for f, by in overrides.items() if worker in by})
+                        self._heartbeat(
+                            worker, {f: by[worker] for f, by in overrides.items() if worker in by}
+                        )
                     )
                 node = member(worker).node
                 if node not in silent:
@@ -136,14 +138,20 @@ class MonitoredJob(ReducerHarness[View]):
         self.restart(fresh())
 
     def alert_log(self, least: str = "info") -> list[tuple[str, str, str]]:
-        """Return (alert, subject, state) for each published alert with at least the given severity."""
+        """Return (alert, subject, state) for each published alert with at least the given
+        severity.
+        """
         order = ("info", "warning", "critical")
         return [
-            (a.alert, a.subject, a.state) for a in self.events(Alert) if order.index(a.severity) >= order.index(least)
+            (a.alert, a.subject, a.state)
+            for a in self.events(Alert)
+            if order.index(a.severity) >= order.index(least)
         ]
 
     def alert(self, name: str) -> Alert:
-        return next(a for a in reversed(self.events(Alert)) if a.alert == name and a.state == "raised")
+        return next(
+            a for a in reversed(self.events(Alert)) if a.alert == name and a.state == "raised"
+        )
 
 
 def fresh() -> View:

@@ -1,7 +1,9 @@
-"""A virtual clock that runs scheduled callbacks in time order, with ties broken by scheduling order.
+"""A virtual clock that runs scheduled callbacks in time order, with ties broken by scheduling
+order.
 
-For example, call `clock.after(0.5, callback)` and then `clock.run(until=10.0)`. Callbacks cannot be canceled, so each
-callback must check whether it is stale, for example because its node has restarted.
+For example, call `clock.after(0.5, callback)` and then `clock.run(until=10.0)`. Callbacks cannot be
+canceled, so each callback must check whether it is stale, for example because its node has
+restarted.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ class Clock:
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
 
     def at(self, when: float, call: Callable[..., object], *args: Any) -> None:
-        """Schedule a callback at an absolute time. A time in the past is treated as the current time."""
+        """Schedule a callback at an absolute time.
+
+        A time in the past is treated as the current time.
+        """
         self._order += 1
         heapq.heappush(self._heap, (max(when, self.now), self._order, call, args))
 

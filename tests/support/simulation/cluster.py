@@ -1,4 +1,5 @@
-"""The simulated cluster: clock, network, broker, membership services and nodes, with fault injection.
+"""The simulated cluster: clock, network, broker, membership services and nodes, with fault
+injection.
 
 Example:
     cluster = Cluster(nodes=200, seed=7)
@@ -35,7 +36,8 @@ from .run_hash import Trace
 STORM = 5.0  # Seconds over which the nodes start in a join storm.
 PACKET_OVERHEAD = 28 + 48  # Bytes that authentication, UDP and IP add to a packet.
 SIZE_SAMPLE_INTERVAL = 16  # Traffic is estimated from the size of every Nth packet.
-RESETS = (0.001, 0.025)  # Range of seconds until ring neighbors see the TCP reset from a killed peer.
+# Range of seconds until ring neighbors see the TCP reset from a killed peer.
+RESETS = (0.001, 0.025)
 _COMMITS = 5.0
 _STEADY = frozenset({"down", "frozen", "parted", "walled"})
 
@@ -43,7 +45,9 @@ FaultKind: TypeAlias = Literal["down", "frozen", "parted", "walled", "lossy"]
 
 
 def stream(seed: int, name: str) -> random.Random:
-    """Return a named random generator, so that extra draws in one component do not affect the others."""
+    """Return a named random generator, so that extra draws in one component do not affect the
+    others.
+    """
     return random.Random(f"{seed}/{name}")
 
 
@@ -81,14 +85,19 @@ class Cluster:
         self._since_sample = 0
         self.broker.watchers += [self._on_entry, self.training.on_world]
         self.hubs = [
-            SimulatedService(self.broker, stream(seed, f"hub/{i}"), number=i, reach=self.reach, reducer=reducer)
+            SimulatedService(
+                self.broker, stream(seed, f"hub/{i}"), number=i, reach=self.reach, reducer=reducer
+            )
             for i in range(hubs)
         ]
 
     # Startup
 
     def start(self, *, storm: bool = False) -> None:
-        """Submit the job. Nodes start out connected, or join over a few seconds if `storm` is set."""
+        """Submit the job.
+
+        Nodes start out connected, or join over a few seconds if `storm` is set.
+        """
         spec = JobSubmitted(
             run=self.run_id,
             script="train.py",
@@ -116,7 +125,9 @@ class Cluster:
         entries = {}
         digest = 0
         for node in self.nodes:
-            update = MemberUpdate(node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name)
+            update = MemberUpdate(
+                node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name
+            )
             entries[node.name] = update
             digest ^= update.digest()
         return get_shared_roster(entries, digest)
@@ -145,7 +156,10 @@ class Cluster:
         node = self.node_of(worker_key[0])
         worker = node.worker
         return (
-            worker is not None and worker.alive and worker.worker_key == worker_key and not node.active_faults & _STEADY
+            worker is not None
+            and worker.alive
+            and worker.worker_key == worker_key
+            and not node.active_faults & _STEADY
         )
 
     def reach(self, address: str, draw: float) -> Reach:
@@ -154,18 +168,28 @@ class Cluster:
         node = self._hosts.get(host)
         if node is None or not node.powered or not self.network.is_open(HOST, node.host):
             return "silent"
-        through = (1 - self.network.loss_between(HOST, node.host)) * (1 - self.network.loss_between(node.host, HOST))
+        through = (1 - self.network.loss_between(HOST, node.host)) * (
+            1 - self.network.loss_between(node.host, HOST)
+        )
         if draw >= through:
             return "silent"
         worker = node.worker
-        listens = worker is not None and worker.alive and worker.registered and worker.address == f"{host}:{port}"
+        listens = (
+            worker is not None
+            and worker.alive
+            and worker.registered
+            and worker.address == f"{host}:{port}"
+        )
         return "open" if listens else "refused"
 
     def _on_entry(self, entry: Entry) -> None:
         event = entry.event
         if isinstance(event, WorldChanged):
             self.worlds.append((self.clock.now, event))
-            text = f"world {event.generation} {event.status} {len(event.members)} -{len(event.removed)}"
+            text = (
+                f"world {event.generation} {event.status} {len(event.members)} "
+                f"-{len(event.removed)}"
+            )
             text += f" +{len(event.added)} by {event.decided_by}: {event.reason}"
             self.trace.note(self.clock.now, text, keep=True)
             self.trace.note(self.clock.now, *(m.worker for m in event.members))
@@ -302,27 +326,43 @@ class Cluster:
         self.clock.after(seconds, self.note, "healed")
         self._fault_for(nodes, "parted", seconds, lambda: self.network.heal(hosts))
 
-    def _fault_for(self, nodes: Collection[Node], what: FaultKind, seconds: float, end: Callable[[], object]) -> None:
+    def _fault_for(
+        self, nodes: Collection[Node], what: FaultKind, seconds: float, end: Callable[[], object]
+    ) -> None:
         """Mark nodes as affected by a fault for `seconds`, and then call `end`."""
         self.mark_fault(nodes, what)
         self.clock.after(seconds, end)
         self.clock.after(seconds, self.clear_fault, nodes, what)
 
-    def block_traffic(self, nodes: Collection[Node], seconds: float, direction: Literal["in", "out"]) -> None:
+    def block_traffic(
+        self, nodes: Collection[Node], seconds: float, direction: Literal["in", "out"]
+    ) -> None:
         """Block all inbound or all outbound traffic of the given nodes for `seconds`."""
         own = [node.host for node in nodes]
         others = [HOST, *(n.host for n in self.nodes if n.host not in set(own))]
-        wall = self.network.block(others, own) if direction == "in" else self.network.block(own, others)
+        wall = (
+            self.network.block(others, own)
+            if direction == "in"
+            else self.network.block(own, others)
+        )
         self._fault_for(nodes, "walled", seconds, lambda: self.network.unblock(wall))
 
     def drop_inbound(self, nodes: Collection[Node], share: float, seconds: float) -> None:
         """Drop a fraction of the packets sent to the given nodes for `seconds`."""
         for node in nodes:
             self.network.ingress[node.host] = share
-        self._fault_for(nodes, "lossy", seconds, lambda: [self.network.ingress.pop(node.host, None) for node in nodes])
+        self._fault_for(
+            nodes,
+            "lossy",
+            seconds,
+            lambda: [self.network.ingress.pop(node.host, None) for node in nodes],
+        )
 
     def mute(self, nodes: Collection[Node], seconds: float) -> None:
-        """Drop only the gossip packets of the given nodes for `seconds`. This must not cause an eviction."""
+        """Drop only the gossip packets of the given nodes for `seconds`.
+
+        This must not cause an eviction.
+        """
         for node in nodes:
             node.muted = True
             self.clock.after(seconds, setattr, node, "muted", False)

@@ -1,4 +1,7 @@
-"""A job in restart mode whose nodes join and leave. The membership service is real, and the agents are modeled."""
+"""A job in restart mode whose nodes join and leave.
+
+The membership service is real, and the agents are modeled.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,14 @@ from support.services.reducer_harness import ReducerHarness
 
 
 class ElasticJob:
-    """Runs one rank per node. The ranks train after `setup` seconds, and hang while one of their nodes is missing."""
+    """Runs one rank per node.
 
-    def __init__(self, nodes: str, *, setup: int = 10, uses_state: bool = True, **spec: Any) -> None:
+    The ranks train after `setup` seconds, and hang while one of their nodes is missing.
+    """
+
+    def __init__(
+        self, nodes: str, *, setup: int = 10, uses_state: bool = True, **spec: Any
+    ) -> None:
         self.service = ReducerHarness(self._decide, MembershipState("j", "membership"), now=1000.0)
         self.trained = 0  # In seconds.
         self.layouts: list[list[str]] = []
@@ -32,7 +40,9 @@ class ElasticJob:
         self._active_seconds = 0
         self._hung_seconds = 0
         spec = {"min_nodes": 1, "max_nodes": 8, "stuck_after": 0} | spec
-        self.service.publish(events.JobSubmitted(run="r", script="train.py", mode="restart", **spec))
+        self.service.publish(
+            events.JobSubmitted(run="r", script="train.py", mode="restart", **spec)
+        )
         for node in nodes:
             self.join(node)
 
@@ -73,7 +83,11 @@ class ElasticJob:
 
     def _fork(self, node: str) -> None:
         member = events.Member(
-            worker=f"{node}-0", incarnation=next(self._incarnations), node=node, pid=2, address="h:1"
+            worker=f"{node}-0",
+            incarnation=next(self._incarnations),
+            node=node,
+            pid=2,
+            address="h:1",
         )
         self._processes[node] = member
         self.service.publish(events.NodeReady(node=node, run="r", members=(member,)))
@@ -94,8 +108,12 @@ class ElasticJob:
         self._active_seconds += 1
         self.trained += self._active_seconds > self._setup
         if self._uses_state and self._active_seconds == self._setup:
-            self.service.publish(events.MilestoneReached("r", self.world.generation, "restore", self.trained))
-            self.service.publish(events.MilestoneReached("r", self.world.generation, "first_step", self.trained))
+            self.service.publish(
+                events.MilestoneReached("r", self.world.generation, "restore", self.trained)
+            )
+            self.service.publish(
+                events.MilestoneReached("r", self.world.generation, "first_step", self.trained)
+            )
 
     def _stop(self) -> None:
         details = {
@@ -106,7 +124,9 @@ class ElasticJob:
         }
         for member in self.world.members if self.world is not None else ():
             if self._processes.get(member.node) == member:
-                exited = events.WorkerExited(member.worker, member.incarnation, member.node, 2, -15, **details)
+                exited = events.WorkerExited(
+                    member.worker, member.incarnation, member.node, 2, -15, **details
+                )
                 self.service.publish(exited)
                 self._fork(member.node)
         self.world = None

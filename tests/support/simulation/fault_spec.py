@@ -4,8 +4,9 @@
     at 10 part 30% for 20
     at 3 lossy 1% 80% for 20
 
-Each line gives the start time, the fault type, its arguments and an optional duration. A node count is a number or a
-percentage of the cluster. `FAULT_TYPES` lists all fault types. A fault with a duration ends automatically.
+Each line gives the start time, the fault type, its arguments and an optional duration. A node count
+is a number or a percentage of the cluster. `FAULT_TYPES` lists all fault types. A fault with a
+duration ends automatically.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ def parse(line: str) -> Fault:
         raise ValueError(f"unknown fault {kind!r}; expected one of {', '.join(FAULT_TYPES)}")
     wanted = FAULT_TYPES[kind]
     if len(words) - 3 != len(wanted.words):
-        raise ValueError(f"{kind} requires: {' '.join(wanted.words) or 'no arguments'}; got {line!r}")
+        raise ValueError(
+            f"{kind} requires: {' '.join(wanted.words) or 'no arguments'}; got {line!r}"
+        )
     if (seconds is not None) < wanted.lasts:
         raise ValueError(f"{kind} requires: for SECONDS; got {line!r}")
     return Fault(float(words[1]), kind, tuple(words[3:]), seconds)
@@ -157,17 +160,37 @@ class FaultType:
 
 
 FAULT_TYPES: dict[str, FaultType] = {
-    "crash": FaultType(("COUNT", "power|killed"), False, "nodes lose power, or all their processes are killed", _crash),
-    "restart": FaultType(("COUNT", "power|killed"), True, "nodes crash and reboot after the duration", _restart),
-    "boot": FaultType((), False, "all crashed nodes reboot", _boot),
-    "rolling": FaultType(("COUNT", "EVERY"), True, "nodes are killed and rebooted one at a time", _rolling),
-    "worker-kill": FaultType(("COUNT",), False, "worker processes are killed; agents keep running", _worker_kill),
-    "freeze": FaultType(
-        ("COUNT",), True, "all processes on the nodes are suspended", lambda c, f: c.freeze(_drawn(c, f), _seconds(f))
+    "crash": FaultType(
+        ("COUNT", "power|killed"),
+        False,
+        "nodes lose power, or all their processes are killed",
+        _crash,
     ),
-    "loss": FaultType(("SHARE",), False, "a fraction of all packets is lost", _on_every_path("loss")),
-    "duplicate": FaultType(("SHARE",), False, "a fraction of datagrams is duplicated", _on_every_path("duplication")),
-    "reorder": FaultType(("SHARE",), False, "a fraction of datagrams is delayed", _on_every_path("reorder")),
+    "restart": FaultType(
+        ("COUNT", "power|killed"), True, "nodes crash and reboot after the duration", _restart
+    ),
+    "boot": FaultType((), False, "all crashed nodes reboot", _boot),
+    "rolling": FaultType(
+        ("COUNT", "EVERY"), True, "nodes are killed and rebooted one at a time", _rolling
+    ),
+    "worker-kill": FaultType(
+        ("COUNT",), False, "worker processes are killed; agents keep running", _worker_kill
+    ),
+    "freeze": FaultType(
+        ("COUNT",),
+        True,
+        "all processes on the nodes are suspended",
+        lambda c, f: c.freeze(_drawn(c, f), _seconds(f)),
+    ),
+    "loss": FaultType(
+        ("SHARE",), False, "a fraction of all packets is lost", _on_every_path("loss")
+    ),
+    "duplicate": FaultType(
+        ("SHARE",), False, "a fraction of datagrams is duplicated", _on_every_path("duplication")
+    ),
+    "reorder": FaultType(
+        ("SHARE",), False, "a fraction of datagrams is delayed", _on_every_path("reorder")
+    ),
     "starve": FaultType(
         ("COUNT",),
         False,
@@ -178,9 +201,13 @@ FAULT_TYPES: dict[str, FaultType] = {
         ("COUNT", "in|out"),
         True,
         "inbound or outbound traffic of the nodes is blocked",
-        lambda c, f: c.block_traffic(_drawn(c, f), _seconds(f), "in" if f.words[1] == "in" else "out"),
+        lambda c, f: c.block_traffic(
+            _drawn(c, f), _seconds(f), "in" if f.words[1] == "in" else "out"
+        ),
     ),
-    "flip": FaultType(("COUNT", "in|out", "EVERY"), True, "traffic is alternately blocked and unblocked", _flip),
+    "flip": FaultType(
+        ("COUNT", "in|out", "EVERY"), True, "traffic is alternately blocked and unblocked", _flip
+    ),
     "lossy": FaultType(
         ("COUNT", "SHARE"),
         True,
@@ -200,8 +227,12 @@ FAULT_TYPES: dict[str, FaultType] = {
         lambda c, f: c.part(_drawn(c, f), _seconds(f)),
     ),
     "outage": FaultType((), True, "the broker is down", lambda c, f: c.outage(_seconds(f))),
-    "jump": FaultType(("COUNT", "SECONDS"), False, "the wall clocks of the nodes jump by SECONDS", _jump),
-    "hub-kill": FaultType(("NUMBER",), True, "a membership service is killed and later restarted", _hub_kill),
+    "jump": FaultType(
+        ("COUNT", "SECONDS"), False, "the wall clocks of the nodes jump by SECONDS", _jump
+    ),
+    "hub-kill": FaultType(
+        ("NUMBER",), True, "a membership service is killed and later restarted", _hub_kill
+    ),
     "hub-stop": FaultType(("NUMBER",), True, "a membership service is suspended", _hub_stop),
 }
 """All fault types by name."""

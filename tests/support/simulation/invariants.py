@@ -1,11 +1,14 @@
 """Invariants of the simulated cluster, checked at each membership change and gossip event.
 
-* A worker is evicted only if it is dead, partitioned or suspended, or was within the last `GRACE` seconds.
+* A worker is evicted only if it is dead, partitioned or suspended, or was within the last `GRACE`
+  seconds.
 * Every member that dies is removed exactly once and is never readmitted.
-* Each membership equals the previous one minus `removed` plus `added`, and subscribers see them all in order.
+* Each membership equals the previous one minus `removed` plus `added`, and subscribers see them all
+  in order.
 * A node's gossip entry for another node never goes back to an older version.
 * Services that have read the same event log have the same log state.
-* Some time after the last fault, the membership and all gossip views contain exactly the live nodes.
+* Some time after the last fault, the membership and all gossip views contain exactly the live
+  nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +28,9 @@ from .processes.training import WorkerKey
 
 PAYLOAD = 8 << 20  # Maximum size of a broker message in bytes.
 GRACE = 3.0
-"""Seconds after a fault during which a node may still be evicted, because an eviction may be in flight."""
+"""Seconds after a fault during which a node may still be evicted, because an eviction may be in
+flight.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,12 +47,16 @@ class Violation:
 
 
 class Invariants:
-    """Checks the invariants of a simulated cluster. Create the checker before calling `Cluster.start`."""
+    """Checks the invariants of a simulated cluster.
+
+    Create the checker before calling `Cluster.start`.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.violations: list[Violation] = []  # Violations in order of detection.
-        self.evictions: list[WorkerKey] = []  # Incarnations that were evicted although their nodes were healthy.
+        # Incarnations that were evicted although their nodes were healthy.
+        self.evictions: list[WorkerKey] = []
         self.largest = 0  # Size of the largest membership event in bytes.
         self._members: frozenset[WorkerKey] = frozenset()
         self._generation = 0
@@ -78,13 +87,19 @@ class Invariants:
         if world.generation != self._generation + 1:
             self._report("sequence", f"generation {world.generation} follows {self._generation}")
         gone, joined = self._members - worker_keys, worker_keys - self._members
-        if {worker for worker, _ in gone} != set(world.removed) or {worker for worker, _ in joined} != set(world.added):
-            self._report("difference", f"generation {world.generation} has incorrect `added` or `removed` lists")
+        if {worker for worker, _ in gone} != set(world.removed) or {
+            worker for worker, _ in joined
+        } != set(world.added):
+            self._report(
+                "difference",
+                f"generation {world.generation} has incorrect `added` or `removed` lists",
+            )
         for worker_key in sorted(gone):
             self._gone(worker_key, world)
         for worker_key in sorted(joined & self._removed_dead):
             self._report(
-                "dead workers stay out", f"dead worker {worker_key[0]} was readmitted in generation {world.generation}"
+                "dead workers stay out",
+                f"dead worker {worker_key[0]} was readmitted in generation {world.generation}",
             )
         self._members, self._generation = worker_keys, world.generation
         size = len(msgpack_codec.encode(world))
@@ -102,7 +117,8 @@ class Invariants:
         self.evictions.append(worker_key)
         about = "; ".join(e.detail for e in world.evidence if e.about == worker_key[0])
         self._report(
-            "no healthy node is evicted", f"{worker_key[0]} in world {world.generation}: {about or world.reason}"
+            "no healthy node is evicted",
+            f"{worker_key[0]} in world {world.generation}: {about or world.reason}",
         )
 
     def _is_dead(self, worker_key: WorkerKey) -> bool:
@@ -121,14 +137,17 @@ class Invariants:
             return
         if before is not None and held.rank < before:
             self._report(
-                "views are monotonic", f"{node.name}'s entry for {what.name} went from {before} to {held.rank}"
+                "views are monotonic",
+                f"{node.name}'s entry for {what.name} went from {before} to {held.rank}",
             )
         self._held[key] = held.rank
 
     # Final checks
 
     def order(self) -> None:
-        """Check that subscribers saw all generations in order and that the services agree on the log state."""
+        """Check that subscribers saw all generations in order and that the services agree on the
+        log state.
+        """
         for hub in self._cluster.hubs:
             self._consecutive(hub.name, hub.worlds)
         records = [hub.view.log_state for hub in self._cluster.hubs if hub.running]
@@ -143,10 +162,21 @@ class Invariants:
             self._report("seen in order", f"{subscriber} saw {worlds}")
 
     def membership_is_complete(self, *, final: bool = False) -> bool:
-        """Return whether the members are exactly the live workers. With `final`, a mismatch is a violation."""
-        live = {n.worker.worker_key for n in self._cluster.nodes if n.up and n.worker is not None and n.worker.alive}
+        """Return whether the members are exactly the live workers.
+
+        With `final`, a mismatch is a violation.
+        """
+        live = {
+            n.worker.worker_key
+            for n in self._cluster.nodes
+            if n.up and n.worker is not None and n.worker.alive
+        }
         dead = sorted(worker_key for worker_key in self._members if self._is_dead(worker_key))
-        quarantined = {name for name, until in self._quarantined_until.items() if until > self._cluster.broker.wall}
+        quarantined = {
+            name
+            for name, until in self._quarantined_until.items()
+            if until > self._cluster.broker.wall
+        }
         missing = sorted(
             worker_key
             for worker_key in live - self._members
@@ -159,7 +189,10 @@ class Invariants:
         return not dead and not missing
 
     def views_are_equal(self, *, final: bool = False) -> bool:
-        """Return whether each gossip view lists exactly the live nodes. With `final`, a mismatch is a violation."""
+        """Return whether each gossip view lists exactly the live nodes.
+
+        With `final`, a mismatch is a violation.
+        """
         up = [(n.name, n.gossip) for n in self._cluster.nodes if n.up and n.gossip is not None]
         if len({gossip.view.digest for _, gossip in up}) == 1 and up[0][1].view.size == len(up):
             return True
@@ -172,7 +205,8 @@ class Invariants:
             if missing or stale:
                 self._report(
                     "views are equal",
-                    f"{name} misses {_format_names(missing)} and wrongly lists {_format_names(stale)} as alive",
+                    f"{name} misses {_format_names(missing)} and wrongly lists "
+                    f"{_format_names(stale)} as alive",
                 )
                 return False
         self._report("views are equal", "the views list the same nodes with different incarnations")

@@ -1,4 +1,6 @@
-"""Measures failure detection latency and gossip traffic in a simulated cluster, for capacity planning."""
+"""Measures failure detection latency and gossip traffic in a simulated cluster, for capacity
+planning.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +28,24 @@ class MeasureConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurements:
-    """Results of a measurement. A latency is None if the event did not occur within the simulated time."""
+    """Results of a measurement.
+
+    A latency is None if the event did not occur within the simulated time.
+    """
 
     first_s: float | None  # Seconds from the crash until the first crashed worker is evicted.
     last_s: float | None  # Seconds from the crash until all crashed workers are evicted.
-    known_s: float | None  # Seconds from the crash until every live worker has received that membership change.
+    # Seconds from the crash until every live worker has received that membership change.
+    known_s: float | None
     world_changes: int  # Number of membership changes after the crash.
     false_evictions: int  # Number of workers evicted although their nodes were healthy.
-    false_views: int  # Number of times that gossip declared a healthy node dead. This alone evicts no worker.
+    # Number of times that gossip declared a healthy node dead. This alone evicts no worker.
+    false_views: int
     msgs_per_node_s: float  # Gossip packets sent per node per second without faults.
-    bytes_per_node_s: float  # Gossip bytes sent per node per second without faults, including IP and UDP headers.
-    peak_msgs_per_node_s: float  # Gossip packets sent per node in the busiest second after the crash.
+    # Gossip bytes sent per node per second without faults, including IP and UDP headers.
+    bytes_per_node_s: float
+    # Gossip packets sent per node in the busiest second after the crash.
+    peak_msgs_per_node_s: float
     world_bytes: int  # Size of the largest membership event in bytes.
     digest: str  # Hash of the simulation trace.
 
@@ -65,7 +74,8 @@ def measure(config: MeasureConfig) -> Measurements:
         peak, left = max(peak, cluster.messages - messages), left - 1.0
     worlds = cluster.worlds[before:]
     without = [
-        (at, world.generation, dead & {(m.worker, m.incarnation) for m in world.members}) for at, world in worlds
+        (at, world.generation, dead & {(m.worker, m.incarnation) for m in world.members})
+        for at, world in worlds
     ]
     first = next((at - crashed for at, _, held in without if len(held) < len(dead)), None)
     last = next(((at - crashed, number) for at, number, held in without if dead and not held), None)

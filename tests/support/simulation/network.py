@@ -1,8 +1,9 @@
 """A simulated network with latency, loss, duplication, reordering, one-way blocks and partitions.
 
-Hosts are integers. Nodes count up from 0, and the broker and the membership services have negative numbers. Datagrams
-can be lost, duplicated or reordered. TCP streams lose no data: a lost segment is retransmitted and delays the segments
-behind it. A blocked path stalls a stream until the path is restored.
+Hosts are integers. Nodes count up from 0, and the broker and the membership services have negative
+numbers. Datagrams can be lost, duplicated or reordered. TCP streams lose no data: a lost segment is
+retransmitted and delays the segments behind it. A blocked path stalls a stream until the path is
+restored.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import random
 from collections.abc import Collection
 
 LATENCY = (0.001, 0.003)  # Range of the uniformly distributed one-way latency in seconds.
-NEAR = (0.0001, 0.0003)  # Range of the latency between the broker and the services, which share a host.
+# Range of the latency between the broker and the services, which share a host.
+NEAR = (0.0001, 0.0003)
 RETRANSMIT = 0.2  # Seconds until the first retransmission, which is the minimum timeout on Linux.
-FOLLOWING = 0.25  # Seconds between further retransmissions, which are triggered by the next heartbeat.
+# Seconds between further retransmissions, which are triggered by the next heartbeat.
+FOLLOWING = 0.25
 REORDER = (0.0, 0.02)  # Range of the extra delay of a reordered datagram in seconds.
 _MOST_LOSSES = 40
 _BLOCKED = 1.0
@@ -22,7 +25,9 @@ _BLOCKED = 1.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FirewallRule:
-    """A firewall rule that blocks traffic from one set of hosts to another, in that direction only."""
+    """A firewall rule that blocks traffic from one set of hosts to another, in that direction
+    only.
+    """
 
     sources: frozenset[int]
     targets: frozenset[int]
@@ -43,7 +48,9 @@ class Network:
     # Faults
 
     def part(self, hosts: Collection[int], side: int = 1) -> None:
-        """Move hosts to one side of a partition, where they can reach only hosts on the same side."""
+        """Move hosts to one side of a partition, where they can reach only hosts on the same
+        side.
+        """
         self._sides.update(dict.fromkeys(hosts, side))
 
     def heal(self, hosts: Collection[int]) -> None:
@@ -64,7 +71,9 @@ class Network:
     # Packet delivery
 
     def loss_between(self, source: int, target: int) -> float:
-        """Return the fraction of packets lost from `source` to `target`, which is 1 for a blocked path."""
+        """Return the fraction of packets lost from `source` to `target`, which is 1 for a blocked
+        path.
+        """
         sides = self._sides
         if sides and sides.get(source, 0) != sides.get(target, 0):
             return _BLOCKED
@@ -77,11 +86,19 @@ class Network:
         return loss
 
     def is_open(self, source: int, target: int) -> bool:
-        """Return whether packets can pass in both directions, so that a TCP stream makes progress."""
-        return self.loss_between(source, target) < _BLOCKED and self.loss_between(target, source) < _BLOCKED
+        """Return whether packets can pass in both directions, so that a TCP stream makes
+        progress.
+        """
+        return (
+            self.loss_between(source, target) < _BLOCKED
+            and self.loss_between(target, source) < _BLOCKED
+        )
 
     def datagram(self, source: int, target: int) -> tuple[float, ...]:
-        """Return the delay in seconds of each delivered copy of a datagram. There are zero, one or two copies."""
+        """Return the delay in seconds of each delivered copy of a datagram.
+
+        There are zero, one or two copies.
+        """
         draw = self._random
         loss = self.loss_between(source, target)
         if loss and draw() < loss:
@@ -94,7 +111,9 @@ class Network:
         return (delay,)
 
     def segment(self, source: int, target: int) -> float:
-        """Return the delay in seconds of a TCP message on an open path, including retransmissions."""
+        """Return the delay in seconds of a TCP message on an open path, including
+        retransmissions.
+        """
         draw = self._random
         if source < 0 and target < 0:
             return NEAR[0] + (NEAR[1] - NEAR[0]) * draw()

@@ -1,6 +1,7 @@
 """A hash of the simulation trace, used to check that two runs with the same seed are identical.
 
-Every line is hashed. Lines of interest, such as membership changes and faults, are also kept as text.
+Every line is hashed. Lines of interest, such as membership changes and faults, are also kept as
+text.
 """
 
 from __future__ import annotations

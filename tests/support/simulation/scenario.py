@@ -1,4 +1,5 @@
-"""Simulation scenarios, which are parsed from text or generated from a seed, and `play`, which runs them.
+"""Simulation scenarios, which are parsed from text or generated from a seed, and `play`, which runs
+them.
 
 The text format has optional setting lines (`nodes 60`, `hubs 2`, `storm`) and one line per fault.
 `Scenario.parse` reads the format that `str` produces.
@@ -17,12 +18,18 @@ from .fault_spec import Fault, inject, parse
 from .invariants import Invariants, Violation
 from .processes.membership_service import Reducer
 
-FIRST_FAULT = 3.0  # Earliest time of a generated fault in seconds. After a join storm, faults start later.
-REJOIN_TIMEOUT = 20.0  # Maximum seconds from the last fault until all live workers are members again.
+# Earliest time of a generated fault in seconds. After a join storm, faults start later.
+FIRST_FAULT = 3.0
+# Maximum seconds from the last fault until all live workers are members again.
+REJOIN_TIMEOUT = 20.0
 CONVERGE = 60.0
-"""Maximum seconds from the last fault until all gossip views agree. Covers the suspicion timeout and anti-entropy."""
+"""Maximum seconds from the last fault until all gossip views agree.
+
+Covers the suspicion timeout and anti-entropy.
+"""
 _POLL_INTERVAL = 1.0
-_SETTLE_SECONDS = 5.0  # Extra seconds simulated after convergence, to check that the cluster stays stable.
+# Extra seconds simulated after convergence, to check that the cluster stays stable.
+_SETTLE_SECONDS = 5.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,7 +38,8 @@ class Scenario:
 
     nodes: int  # Number of nodes, with one worker each.
     hubs: int = 1  # Number of membership service instances.
-    storm: bool = False  # Whether the nodes join over a few seconds instead of starting out connected.
+    # Whether the nodes join over a few seconds instead of starting out connected.
+    storm: bool = False
     faults: tuple[Fault, ...] = ()  # Faults sorted by start time.
 
     def __str__(self) -> str:
@@ -108,7 +116,10 @@ def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome
 
 
 def _wait(cluster: Cluster, condition: Callable[..., bool], timeout: float) -> float:
-    """Advance time until `condition` is true, and return the elapsed seconds. A timeout is a violation."""
+    """Advance time until `condition` is true, and return the elapsed seconds.
+
+    A timeout is a violation.
+    """
     begin = cluster.clock.now
     while not condition() and cluster.clock.now - begin < timeout:
         cluster.run(_POLL_INTERVAL)
@@ -118,7 +129,9 @@ def _wait(cluster: Cluster, condition: Callable[..., bool], timeout: float) -> f
 
 def _end_time(fault: Fault) -> float:
     """Return the time at which a fault ends, including all rounds of a rolling restart."""
-    return fault.ends + (int(fault.words[0]) * float(fault.words[1]) if fault.kind == "rolling" else 0.0)
+    return fault.ends + (
+        int(fault.words[0]) * float(fault.words[1]) if fault.kind == "rolling" else 0.0
+    )
 
 
 # Random scenarios
@@ -147,9 +160,15 @@ def draw(seed: int, *, nodes: int = 50, long: bool = False) -> Scenario:
     hubs = rng.choice((1, 2))
     if rng.random() < 0.4:
         kind = rng.choice(("hub-kill", "hub-stop"))
-        faults.append(Fault(round(begin + 1.5 * rng.random(), 2), kind, ("0",), round(1 + 3 * rng.random(), 2)))
+        faults.append(
+            Fault(
+                round(begin + 1.5 * rng.random(), 2), kind, ("0",), round(1 + 3 * rng.random(), 2)
+            )
+        )
     last = max(_end_time(fault) for fault in faults)
-    if starved:  # Starvation must end, because a starved node is suspected continually and the views would never agree.
+    # Starvation must end, because a starved node is suspected continually and the views would never
+    # agree.
+    if starved:
         faults.append(Fault(0.0, "starve", (starved,), round(last, 2)))
     if any(fault.kind == "crash" for fault in faults) and rng.random() < 0.5:
         faults.append(Fault(round(last + 2.0, 2), "boot"))
@@ -173,10 +192,14 @@ _DRAWN: tuple[Drawer, ...] = (
     lambda c, at: Fault(at, "rolling", (str(c.randint(2, 5)), "1.5"), 1.0),
     lambda c, at: Fault(at, "worker-kill", (_count(c),)),
     lambda c, at: Fault(at, "freeze", (_count(c),), round(1 + 4 * c.random(), 2)),
-    lambda c, at: Fault(at, "wall", (_count(c), c.choice(("in", "out"))), round(2 + 10 * c.random(), 2)),
+    lambda c, at: Fault(
+        at, "wall", (_count(c), c.choice(("in", "out"))), round(2 + 10 * c.random(), 2)
+    ),
     lambda c, at: Fault(at, "flip", ("1", c.choice(("in", "out")), "4"), 16.0),
     lambda c, at: Fault(at, "lossy", (_count(c), "80%"), 12.0),
     lambda c, at: Fault(at, "mute", (_count(c),), 8.0),
-    lambda c, at: Fault(at, "part", (c.choice(("10%", "30%", "50%")),), round(2 + 12 * c.random(), 2)),
+    lambda c, at: Fault(
+        at, "part", (c.choice(("10%", "30%", "50%")),), round(2 + 12 * c.random(), 2)
+    ),
     lambda c, at: Fault(at, "jump", (_count(c), c.choice(("3600", "-3600", "-5")))),
 )

@@ -1,4 +1,6 @@
-"""Lets a function that receives only the `Ring` add items to the empty `State` with which its caller has joined."""
+"""Lets a function that receives only the `Ring` add items to the empty `State` with which its
+caller has joined.
+"""
 
 from __future__ import annotations
 

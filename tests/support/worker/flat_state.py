@@ -1,4 +1,6 @@
-"""Helpers that serialize tracked state in two independent steps: describe the layout, then copy the tensors."""
+"""Helpers that serialize tracked state in two independent steps: describe the layout, then copy the
+tensors.
+"""
 
 from __future__ import annotations
 

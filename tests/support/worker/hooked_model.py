@@ -1,4 +1,6 @@
-"""A harness for copying gradients during the backward pass, in which the test takes the place of the ring."""
+"""A harness for copying gradients during the backward pass, in which the test takes the place of
+the ring.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from support.ring.exchange import exchange
 WARMUP_SLOTS = STABLE_SLOTS + DRY_RUNS
 WIDTH = 192
 Script = Callable[[nn.Module, int], None]
-"""A function that runs one micro-batch (forward, backward and anything else), given the model and step index."""
+"""A function that runs one micro-batch (forward, backward and anything else), given the model and
+step index.
+"""
 
 
 class OverlapHarness:
@@ -41,7 +45,9 @@ class OverlapHarness:
         self.broken: list[int] = []
         self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
         self.sums = SlotSums(self.flat, self.shared.pool, Downloads(), keep_on_device=False)
-        self.overlap = BackwardOverlap(self.flat, self.sums, self.shared, self.warnings.append, enabled=enabled)
+        self.overlap = BackwardOverlap(
+            self.flat, self.sums, self.shared, self.warnings.append, enabled=enabled
+        )
         self.slots = slots
         self.step = -1
         self.early_chunks: list[int] = []
@@ -72,7 +78,9 @@ class OverlapHarness:
             self.cut = self.flat.shape.chunks()
             self.stock(self.slots)
         buffer, copied = self.overlap.end()
-        total = collect(self.flat, self.sums, 1.0 if full else 0.5, slot, into=buffer, copied=copied)
+        total = collect(
+            self.flat, self.sums, 1.0 if full else 0.5, slot, into=buffer, copied=copied
+        )
         self.shared.send(ev.SlotsComputed(self.step, total))
         self.overlap.submitted()
         return total.buffer
@@ -80,14 +88,18 @@ class OverlapHarness:
     def stock(self, slots: int) -> None:
         """Fill the pool with zeroed buffers, because padding bytes are never written."""
         self.shared.pool.give(self.shared.pool.take(self.flat.shape))
-        self.shared.pool._free = [np.zeros(self.flat.shape.nbytes, np.uint8) for _ in range(slots + 4)]
+        self.shared.pool._free = [
+            np.zeros(self.flat.shape.nbytes, np.uint8) for _ in range(slots + 4)
+        ]
 
     def poll_hook(self, _parameter: torch.Tensor) -> None:
         """A hook that polls for ready chunks in the middle of the backward pass."""
         self.ready_chunks()
 
     def ready_chunks(self) -> int:
-        """Return the number of chunks that are ready for the ring thread, or -1 if they were invalidated."""
+        """Return the number of chunks that are ready for the ring thread, or -1 if they were
+        invalidated.
+        """
         try:
             return sum(self.shared.partial_slot.ready(chunk.end) is not None for chunk in self.cut)
         except LinkBroken:
@@ -97,12 +109,19 @@ class OverlapHarness:
 def collect(
     flat: FlatLayout, sums: SlotSums | None = None, weight: float = 1.0, slot: int = 0, **early: Any
 ) -> SlotSum:
-    """Move the gradients of one micro-batch with 4 samples into a flat buffer. `early` is passed to `SlotSums.add`."""
+    """Move the gradients of one micro-batch with 4 samples into a flat buffer.
+
+    `early` is passed to `SlotSums.add`.
+    """
     if sums is None:
-        sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+        sums = SlotSums(
+            flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False
+        )
     values, has_gradients = flat.buffers.download(Downloads()), flat.has_gradients()
     sums.add(slot, Blocks(), flat.shape, weight, **early)
-    sums.set_trailer(slot, flat.make_trailer(values, has_gradients, slot=slot, weight=weight, loss=1.5, counts=4))
+    sums.set_trailer(
+        slot, flat.make_trailer(values, has_gradients, slot=slot, weight=weight, loss=1.5, counts=4)
+    )
     (total,) = sums.finish(Blocks(), flat.shape)
     return total
 

@@ -12,7 +12,9 @@ import reknit
 from support.scripts.passes import ROWS, backward, net
 
 
-def train(in_step: Callable[[Any, nn.Module, torch.optim.Optimizer], None], **more: Any) -> nn.Module:
+def train(
+    in_step: Callable[[Any, nn.Module, torch.optim.Optimizer], None], **more: Any
+) -> nn.Module:
     """Train a small model, calling `in_step` for each step, and return the model."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -57,7 +57,10 @@ class Node:
     def tick(self, seconds: float = 0.25, letter: str = "S") -> list[Action]:
         self.now += seconds
         return self.feed(
-            Ticked(self.now, {p.worker: ProcessSample(letter) for p in self.state.records if p.phase == "alive"})
+            Ticked(
+                self.now,
+                {p.worker: ProcessSample(letter) for p in self.state.records if p.phase == "alive"},
+            )
         )
 
     def fork(self) -> None:
@@ -85,7 +88,9 @@ class Node:
     def targets(self, *, spares: int = 0, **targets: int) -> list[Action]:
         return self.receive(TargetsSet(run="run", targets=targets, spares=spares))
 
-    def world(self, *indexes: int, status: str = "running", spares: tuple[int, ...] = ()) -> list[Action]:
+    def world(
+        self, *indexes: int, status: str = "running", spares: tuple[int, ...] = ()
+    ) -> list[Action]:
         members = tuple(
             Member(
                 worker=record.worker,
@@ -114,7 +119,9 @@ class Node:
 
     def exit(self, index: int = 0, code: int = -9, **fields: object) -> list[Action]:
         record = self.record(index)
-        return self.feed(Exited(worker=record.worker, pid=record.pid, code=code, now=self.now, **fields))  # type: ignore[arg-type]
+        return self.feed(
+            Exited(worker=record.worker, pid=record.pid, code=code, now=self.now, **fields)
+        )  # type: ignore[arg-type]
 
     def record(self, index: int = 0) -> WorkerRecord:
         return self.state.records[index]
@@ -122,7 +129,9 @@ class Node:
     def all(self, kind: type[T]) -> list[T]:
         """Return all actions or published events of the given type."""
         found = [a for a in self.did if isinstance(a, kind)]
-        return found + [a.event for a in self.did if isinstance(a, Post) and isinstance(a.event, kind)]
+        return found + [
+            a.event for a in self.did if isinstance(a, Post) and isinstance(a.event, kind)
+        ]
 
     def last(self, kind: type[T]) -> T:
         return self.all(kind)[-1]

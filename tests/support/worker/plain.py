@@ -1,4 +1,6 @@
-"""An independent plain PyTorch implementation of the test cases, which ring mode must match bitwise."""
+"""An independent plain PyTorch implementation of the test cases, which ring mode must match
+bitwise.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,9 @@ class PlainRing:
 
 
 def plain(name: str) -> dict[str, Any]:
-    """Run a case in plain PyTorch: compute each slot separately, sum in fp32 in slot order, and divide once."""
+    """Run a case in plain PyTorch: compute each slot separately, sum in fp32 in slot order, and
+    divide once.
+    """
     c = make(name)
     schedule = SampleSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
     modules = [m for m in c.objects().values() if isinstance(m, nn.Module)]
@@ -123,19 +127,28 @@ class _Sums:
                 p.grad = None
             else:
                 mean = _narrow(total / ((self.taken or self.samples) / micro_batch), p)
-                p.grad = torch.empty_like(p).copy_(mean)  # Use the parameter's strides, as autograd does.
+                # Use the parameter's strides, as autograd does.
+                p.grad = torch.empty_like(p).copy_(mean)
         for i, (m, n) in enumerate(self.places):
             new = self.then[i]
             if self.changed[i]:
                 fold = new.is_floating_point() or new.is_complex()
-                new = _narrow(self.buffers[i] / (self.samples / micro_batch), new) if fold else self.buffers[i]
+                new = (
+                    _narrow(self.buffers[i] / (self.samples / micro_batch), new)
+                    if fold
+                    else self.buffers[i]
+                )
             m._buffers[n].copy_(new)
         step.loss = self.loss[0] / self.loss[1] if self.loss[1] else None
-        step.metrics = {name: self.metrics[name][0] / self.metrics[name][1] for name in sorted(self.metrics)}
+        step.metrics = {
+            name: self.metrics[name][0] / self.metrics[name][1] for name in sorted(self.metrics)
+        }
 
 
 def _wide(tensor: torch.Tensor) -> torch.Tensor:
-    """Convert a tensor for accumulation: complex becomes real pairs, fp64 is kept, and the rest becomes fp32."""
+    """Convert a tensor for accumulation: complex becomes real pairs, fp64 is kept, and the rest
+    becomes fp32.
+    """
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     return (real if real.dtype == torch.float64 else real.float()).clone()
 

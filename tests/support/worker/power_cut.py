@@ -8,10 +8,11 @@ Example:
     for promised, tree in cuts(recorder.operations):
         lay(tree, directory)  # Then check what can be read from the directory.
 
-The crash model follows Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014). Data is durable once its
-file is synced, and a name once its directory is synced. Any subset of later operations may survive, and data may be
-truncated or zeroed; only renames are atomic. The recorder patches the `os` functions, and on exit compares the files
-with the recording to ensure that it missed nothing.
+The crash model follows Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014). Data is
+durable once its file is synced, and a name once its directory is synced. Any subset of later
+operations may survive, and data may be truncated or zeroed; only renames are atomic. The recorder
+patches the `os` functions, and on exit compares the files with the recording to ensure that it
+missed nothing.
 """
 
 from __future__ import annotations
@@ -43,13 +44,17 @@ class Operation:
 
     what: Literal["names", "data", "sync", "promise"]
     node: int = ROOT
-    names: tuple[tuple[str, int | None], ...] = ()  # New entries of directory `node`; None removes a name.
+    # New entries of directory `node`; None removes a name.
+    names: tuple[tuple[str, int | None], ...] = ()
     data: bytes = b""  # Data appended to file `node`.
     promise: int = 0  # The step that must be recoverable from now on.
 
 
 class Recorder:
-    """Records file operations under `root`. From operation number `kill_at` on, all fail until `restart`."""
+    """Records file operations under `root`.
+
+    From operation number `kill_at` on, all fail until `restart`.
+    """
 
     def __init__(self, root: Path, kill_at: int = -1) -> None:
         self.operations: list[Operation] = []
@@ -70,14 +75,17 @@ class Recorder:
     def __enter__(self) -> Recorder:
         real = os.close
         for name in ("open", "write", "fsync", "rename", "replace", "unlink", "mkdir", "rmdir"):
-            self._patch.setattr(os, name, self._recorded(getattr(os, name), getattr(self, f"_on_{name}")))
+            self._patch.setattr(
+                os, name, self._recorded(getattr(os, name), getattr(self, f"_on_{name}"))
+            )
 
         def close(fd: int) -> None:
             self._files.pop(fd, None)
             real(fd)
 
         self._patch.setattr(os, "close", close)
-        self._patch.setattr(threading, "excepthook", lambda _: None)  # Ignore exceptions of killed threads.
+        # Ignore exceptions of killed threads.
+        self._patch.setattr(threading, "excepthook", lambda _: None)
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -90,11 +98,19 @@ class Recorder:
                 str(path.relative_to(self._root)): None if path.is_dir() else path.read_bytes()
                 for path in Path(self._root).rglob("*")
             }
-            assert disk.after_cut(lambda operation: operation) == there, "a file operation was not recorded"
+            assert disk.after_cut(lambda operation: operation) == there, (
+                "a file operation was not recorded"
+            )
 
-    def _recorded(self, real: Callable[..., Any], record: Callable[..., Operation | None]) -> Callable[..., Any]:
+    def _recorded(
+        self, real: Callable[..., Any], record: Callable[..., Operation | None]
+    ) -> Callable[..., Any]:
         def call(where: Any, *args: Any, **named: Any) -> Any:
-            ours = where in self._files if isinstance(where, int) else str(where).startswith(self._root + "/")
+            ours = (
+                where in self._files
+                if isinstance(where, int)
+                else str(where).startswith(self._root + "/")
+            )
             if not ours and str(where) != self._root:
                 return real(where, *args, **named)
             with self._lock:
@@ -117,7 +133,9 @@ class Recorder:
     def _names(self, *names: tuple[str, int | None]) -> Operation:
         # A rename across directories would be two operations.
         (directory,) = {str(Path(name).parent) for name, _ in names}
-        return Operation("names", self._nodes[directory], tuple((Path(name).name, node) for name, node in names))
+        return Operation(
+            "names", self._nodes[directory], tuple((Path(name).name, node) for name, node in names)
+        )
 
     def _on_open(self, fd: int, path: str, flags: int, *_: Any) -> Operation | None:
         made = self._fresh(path, 1) if flags & os.O_CREAT else None
@@ -157,15 +175,24 @@ class Disk:
     def take(self, operation: Operation) -> None:
         """Apply an operation. A sync makes all earlier operations on its node durable."""
         if operation.what == "sync":
-            self._apply(self._names, self._data, [one for one in self._unsynced if one.node == operation.node])
+            self._apply(
+                self._names,
+                self._data,
+                [one for one in self._unsynced if one.node == operation.node],
+            )
             self._unsynced = [one for one in self._unsynced if one.node != operation.node]
         elif operation.what != "promise":
             self._unsynced.append(operation)
 
     def after_cut(self, survives: Callable[[Operation], Operation | None]) -> Tree:
-        """Return the file tree after a power failure. `survives` returns what remains of each unsynced operation."""
+        """Return the file tree after a power failure.
+
+        `survives` returns what remains of each unsynced operation.
+        """
         names, data = {node: dict(known) for node, known in self._names.items()}, dict(self._data)
-        self._apply(names, data, [left for one in self._unsynced if (left := survives(one)) is not None])
+        self._apply(
+            names, data, [left for one in self._unsynced if (left := survives(one)) is not None]
+        )
         tree: Tree = {}
         directories = [("", ROOT)]
         while directories:
@@ -177,7 +204,9 @@ class Disk:
         return tree
 
     @staticmethod
-    def _apply(names: dict[int, dict[str, int]], data: dict[int, bytes], operations: Sequence[Operation]) -> None:
+    def _apply(
+        names: dict[int, dict[str, int]], data: dict[int, bytes], operations: Sequence[Operation]
+    ) -> None:
         for one in operations:
             if one.what == "data":
                 data[one.node] = data.get(one.node, b"") + one.data
@@ -196,8 +225,11 @@ def _zeros(operation: Operation) -> Operation:
     return dataclasses.replace(operation, data=bytes(len(operation.data)))
 
 
-def cuts(operations: Sequence[Operation], first: int = 0, draws: int = 0) -> Iterator[tuple[int, Tree]]:
-    """Yield the promised step and a possible file tree for a power failure after each operation from `first` on.
+def cuts(
+    operations: Sequence[Operation], first: int = 0, draws: int = 0
+) -> Iterator[tuple[int, Tree]]:
+    """Yield the promised step and a possible file tree for a power failure after each operation
+    from `first` on.
 
     Each failure yields the extreme outcomes and `draws` random ones.
     """

@@ -29,7 +29,9 @@ def test_text_format(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.Mon
     assert err.count("\n") == 1
     head, _, rest = err.partition(" warning ")
     assert head.endswith("Z")
-    assert rest == "monitor/bus: bad\\nmessage  subject=a.b  text='with space'  n=3  empty=''  job=j\n"
+    assert (
+        rest == "monitor/bus: bad\\nmessage  subject=a.b  text='with space'  n=3  empty=''  job=j\n"
+    )
 
 
 def test_exception_is_logged_on_one_line_with_location(capsys: pytest.CaptureFixture[str]) -> None:

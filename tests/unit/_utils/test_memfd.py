@@ -19,7 +19,9 @@ def test_file_is_named_and_is_not_inherited() -> None:
 def test_kernel_enforces_seals() -> None:
     with os.fdopen(memfd.create("example", sealable=True), "r+b", buffering=0) as file:
         file.write(b"data")
-        memfd.add_seals(file.fileno(), memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE)
+        memfd.add_seals(
+            file.fileno(), memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE
+        )
         for size in (3, 5):
             with pytest.raises(PermissionError):
                 file.truncate(size)

@@ -21,8 +21,15 @@ from support.samples import SAMPLES
 WORLD = next(sample for sample in SAMPLES if isinstance(sample, WorldChanged))
 
 plain = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False) | st.text() | st.binary(),
-    lambda inner: st.lists(inner) | st.dictionaries(st.text() | st.integers(-(2**63), 2**64 - 1), inner),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.floats(allow_nan=False)
+    | st.text()
+    | st.binary(),
+    lambda inner: (
+        st.lists(inner) | st.dictionaries(st.text() | st.integers(-(2**63), 2**64 - 1), inner)
+    ),
     max_leaves=20,
 )
 
@@ -38,7 +45,9 @@ def test_plain_values_round_trip(value: object) -> None:
 @example(-0.0)
 @example(5e-324)
 def test_floats_round_trip_bitwise(value: float) -> None:
-    assert struct.pack("<d", msgpack_codec.unpack(msgpack_codec.pack(value))) == struct.pack("<d", value)
+    assert struct.pack("<d", msgpack_codec.unpack(msgpack_codec.pack(value))) == struct.pack(
+        "<d", value
+    )
 
 
 @given(st.binary())
@@ -58,8 +67,14 @@ def test_arbitrary_bytes_decode_or_raise_wire_error(data: bytes) -> None:
     ("change", "path"),
     [
         ({"generation": "3"}, r"Expected `int`, got `str` - at `\$\.generation`"),
-        ({"members": [{"worker": "w"}]}, r"missing required field `incarnation` - at `\$\.members\[0\]`"),
-        ({"evidence": [{"about": "w", "source": "gut feeling", "observer": "x"}]}, r"\$\.evidence\[0\]\.source"),
+        (
+            {"members": [{"worker": "w"}]},
+            r"missing required field `incarnation` - at `\$\.members\[0\]`",
+        ),
+        (
+            {"evidence": [{"about": "w", "source": "gut feeling", "observer": "x"}]},
+            r"\$\.evidence\[0\]\.source",
+        ),
         ({"status": "great"}, r"\$\.status"),
         ({"removed": [1]}, r"\$\.removed\[0\]"),
         ({"members": None}, r"\$\.members"),
@@ -91,12 +106,16 @@ def test_malformed_message_is_rejected(data: bytes, text: str) -> None:
 
 
 def test_large_integers_and_control_characters_round_trip() -> None:
-    event = WorkerFailed(worker="w", incarnation=2**63, error="\x00\n\t🧶", traceback="", samples=(0, 2**64 - 1))
+    event = WorkerFailed(
+        worker="w", incarnation=2**63, error="\x00\n\t🧶", traceback="", samples=(0, 2**64 - 1)
+    )
     assert msgpack_codec.decode(msgpack_codec.encode(event), AREAS["worker"]) == event
 
 
 def test_only_large_messages_are_compressed() -> None:
-    members = tuple(msgspec.structs.replace(WORLD.members[0], worker=f"n{i}-0", pid=i) for i in range(1000))
+    members = tuple(
+        msgspec.structs.replace(WORLD.members[0], worker=f"n{i}-0", pid=i) for i in range(1000)
+    )
     large = msgpack_codec.encode(msgspec.structs.replace(WORLD, members=members))
     assert msgpack_codec.deflate(msgpack_codec.encode(WORLD)) == msgpack_codec.encode(WORLD)
     assert len(msgpack_codec.deflate(large)) < len(large) / 4

@@ -11,4 +11,5 @@ def test_checkpoint_has_few_files_and_little_metadata() -> None:
     costs = save(RANKS, rounds=1)
     assert costs.files <= 4 * RANKS
     assert costs.manifest_bytes <= 200 * RANKS
-    assert costs.metadata_bytes <= 2000 * RANKS + 16_000  # The loss history and the manifests add a constant.
+    # The loss history and the manifests add a constant.
+    assert costs.metadata_bytes <= 2000 * RANKS + 16_000

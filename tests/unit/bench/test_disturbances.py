@@ -12,7 +12,9 @@ import pytest
 from harness.disturbances.results import Outcome, Row, Target, describe, misses, steps_rolled_back
 
 SCRIPT = Path(__file__).parents[3] / "bench" / "disturbances.py"
-CONTINUED = Outcome(survived=True, restarts=0, steps_lost=0, pause_seconds=6.6, exit_codes=(None, None))
+CONTINUED = Outcome(
+    survived=True, restarts=0, steps_lost=0, pause_seconds=6.6, exit_codes=(None, None)
+)
 EXITED = Outcome(survived=False, restarts=0, steps_lost=0, exited=True, exit_codes=(1, 1))
 HUNG = Outcome(survived=False, restarts=0, steps_lost=25, exit_codes=(None, -9))
 
@@ -45,7 +47,9 @@ def test_steps_rolled_back(steps: list[int], expected: int) -> None:
         (CONTINUED, None, False),
     ],
 )
-def test_verdict_for_short_disturbance(reknit: Outcome | None, torchrun: Outcome | None, passes: bool) -> None:
+def test_verdict_for_short_disturbance(
+    reknit: Outcome | None, torchrun: Outcome | None, passes: bool
+) -> None:
     assert (not misses(Row("case", reknit, torchrun), Target())) == passes
 
 
@@ -55,11 +59,18 @@ def test_verdict_for_short_disturbance(reknit: Outcome | None, torchrun: Outcome
         (Target(matches_torchrun=False), CONTINUED, restarted(2, 5), EXITED),
         (Target(survives=False), EXITED, EXITED, HUNG),
         (Target(survives=False), EXITED, EXITED, dataclasses.replace(EXITED, exit_codes=(0,))),
-        (Target(trains_meanwhile=True), CONTINUED, dataclasses.replace(CONTINUED, trained_meanwhile=True), CONTINUED),
+        (
+            Target(trains_meanwhile=True),
+            CONTINUED,
+            dataclasses.replace(CONTINUED, trained_meanwhile=True),
+            CONTINUED,
+        ),
         (Target(keeps_all_steps=True), restarted(1, 50), restarted(1, 0), restarted(1, 16)),
     ],
 )
-def test_verdict_for_other_targets(target: Target, torchrun: Outcome, good: Outcome, bad: Outcome) -> None:
+def test_verdict_for_other_targets(
+    target: Target, torchrun: Outcome, good: Outcome, bad: Outcome
+) -> None:
     assert not misses(Row("case", good, torchrun), target)
     assert misses(Row("case", bad, torchrun), target)
 

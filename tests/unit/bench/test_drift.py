@@ -13,10 +13,16 @@ from harness.drift import Headline, verdict
         ([0.75, 0.93, 0.7], [0.95, 0.92, 0.97], ""),
         ([0.9, 0.91, 0.89], [0.95, 0.92, 0.97], ""),
         ([1.2, 1.3, 1.4], [0.95, 0.92, 0.97], ""),
-        ([1.2, None, 1.4], [0.95, 0.92, 0.97], "only 2 and 3 rounds gave a result, but each side needs 3"),
+        (
+            [1.2, None, 1.4],
+            [0.95, 0.92, 0.97],
+            "only 2 and 3 rounds gave a result, but each side needs 3",
+        ),
     ],
 )
-def test_only_a_clear_regression_or_a_missing_result_fails(current: list, other: list, expected: str) -> None:
+def test_only_a_clear_regression_or_a_missing_result_fails(
+    current: list, other: list, expected: str
+) -> None:
     assert verdict(current, other) == expected
 
 

@@ -18,14 +18,18 @@ def test_cost_is_met_up_to_its_target(value: float, met: bool) -> None:
 
 
 def test_training_jobs_are_compared_with_ddp_of_same_round() -> None:
-    section = reduction.summarize_training({"ddp": [1.0, 4.0], "servers": [2.0, 4.0]}, {"servers": ["a", "a"]})
+    section = reduction.summarize_training(
+        {"ddp": [1.0, 4.0], "servers": [2.0, 4.0]}, {"servers": ["a", "a"]}
+    )
     assert section["ratios_by_round"] == {"servers": [0.5, 1.0]}
     assert reduction.misses({"training": section})
 
 
 @pytest.mark.parametrize(("job", "is_miss"), [("ring_overlap", True), ("servers_bf16", False)])
 def test_only_bf16_may_change_final_hash(job: str, is_miss: bool) -> None:
-    section = reduction.summarize_training({"ddp": [1.0], "ring": [1.0], job: [1.0]}, {"ring": ["a"], job: ["b"]})
+    section = reduction.summarize_training(
+        {"ddp": [1.0], "ring": [1.0], job: [1.0]}, {"ring": ["a"], job: ["b"]}
+    )
     assert bool(reduction.misses({"training": section})) == is_miss
 
 

@@ -1,4 +1,6 @@
-"""Tests that the costs of a restart do not grow with nodes times ranks, or with the number of restarts."""
+"""Tests that the costs of a restart do not grow with nodes times ranks, or with the number of
+restarts.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,9 @@ import pytest
 
 
 def load(name: str) -> ModuleType:
-    """Import a module of the soak test without adding bench/, which has modules such as `state`, to `sys.path`."""
+    """Import a module of the soak test without adding bench/, which has modules such as `state`, to
+    `sys.path`.
+    """
     file = Path(__file__).parents[3] / "bench" / "harness" / "soak" / f"{name}.py"
     spec = importlib.util.spec_from_file_location(f"soak_{name}", file)
     assert spec is not None
@@ -29,7 +31,11 @@ schedule, checks = load("schedule"), load("checks")
 def faults(seed: int, *only: str) -> list[Any]:
     kinds = schedule.select_kinds(only)
     middle = itertools.chain.from_iterable(itertools.islice(schedule.bursts(seed, kinds), 400))
-    return [*schedule.edge_burst(seed, kinds, "startup"), *middle, *schedule.edge_burst(seed, kinds, "end")]
+    return [
+        *schedule.edge_burst(seed, kinds, "startup"),
+        *middle,
+        *schedule.edge_burst(seed, kinds, "end"),
+    ]
 
 
 def test_schedule_depends_only_on_the_seed() -> None:
@@ -63,7 +69,9 @@ def test_selection_rejects_an_unknown_fault() -> None:
         ({}, False),
     ],
 )
-def test_weight_check_requires_the_last_step_and_no_difference(actual: dict[int, set[str]], passes: bool) -> None:
+def test_weight_check_requires_the_last_step_and_no_difference(
+    actual: dict[int, set[str]], passes: bool
+) -> None:
     assert (checks.weight_problems(actual, {0: {"a"}, 1: {"b"}}, 2) == []) is passes
 
 
@@ -77,7 +85,9 @@ def test_weight_check_accepts_the_result_of_each_world_size_and_no_other() -> No
     ("second_step", "passes"),
     [({(2,), (3,)}, True), ({(2,)}, False), ({(2,), (3,), (0,)}, False), (set(), False)],
 )
-def test_sample_check_requires_each_sample_once(second_step: set[tuple[int, ...]], passes: bool) -> None:
+def test_sample_check_requires_each_sample_once(
+    second_step: set[tuple[int, ...]], passes: bool
+) -> None:
     assert (checks.sample_problems({0: {(0, 1)}, 1: second_step}, 2, 2, 4) == []) is passes
 
 

@@ -10,8 +10,13 @@ from harness.soak.resources import role_series
 
 
 @pytest.mark.parametrize("leak", [0, 60])
-def test_only_a_leak_counts_as_growth_when_workers_come_from_different_forkservers(leak: int) -> None:
-    base = ["reknit forkserver: parent of this node's workers", "reknit guard: cleans up after the agent"]
+def test_only_a_leak_counts_as_growth_when_workers_come_from_different_forkservers(
+    leak: int,
+) -> None:
+    base = [
+        "reknit forkserver: parent of this node's workers",
+        "reknit guard: cleans up after the agent",
+    ]
     second = ["reknit forkserver: preloaded torch", *base]
     third = ["reknit forkserver: preloaded torch", *second]
     series: dict[str, list[float]] = defaultdict(list)

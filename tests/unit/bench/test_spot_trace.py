@@ -19,7 +19,9 @@ from harness.steplog import StepRecord
 
 
 def train(steps: range, *, after: float, nodes: int) -> list[StepRecord]:
-    """Return the records of consecutive steps, each of which takes 1 s on two nodes and 2 s on one node."""
+    """Return the records of consecutive steps, each of which takes 1 s on two nodes and 2 s on one
+    node.
+    """
     return [
         StepRecord(step, 0, after + count * 2 / nodes, rank, f"rank{rank}", 1)
         for count, step in enumerate(steps, start=1)
@@ -34,7 +36,9 @@ def two_nodes(*events: Event) -> Trace:
 @pytest.mark.parametrize("trace", [TRACE, QUICK_TRACE])
 def test_trace_has_every_kind_of_event_and_spares_the_first_node(trace: Trace) -> None:
     assert {event.kind for event in trace.events} == {"kill", "notice", "return"}
-    assert all(0 < action.node < trace.nodes and action.at < trace.seconds for action in trace.actions())
+    assert all(
+        0 < action.node < trace.nodes and action.at < trace.seconds for action in trace.actions()
+    )
 
 
 def test_capacity_includes_the_notice_period() -> None:
@@ -44,7 +48,10 @@ def test_capacity_includes_the_notice_period() -> None:
 
 
 def test_mtbf_ignores_preemptions_with_notice() -> None:
-    assert two_nodes(Event(0.0, "kill", 1), Event(10.0, "return", 1), Event(20.0, "notice", 1)).mtbf == 40.0
+    assert (
+        two_nodes(Event(0.0, "kill", 1), Event(10.0, "return", 1), Event(20.0, "notice", 1)).mtbf
+        == 40.0
+    )
 
 
 def test_progress_excludes_repeated_steps() -> None:
@@ -68,7 +75,10 @@ def test_rate_does_not_depend_on_the_edges_of_the_window() -> None:
 
 
 def test_stall_includes_repeated_steps_but_not_missing_capacity() -> None:
-    """After the kill, the job restarts for 4 s and repeats two steps. The return stalls the job for 3 s."""
+    """After the kill, the job restarts for 4 s and repeats two steps.
+
+    The return stalls the job for 3 s.
+    """
     records = train(range(10), after=0.0, nodes=2)
     records += train(range(8, 19), after=14.0, nodes=1)
     records += train(range(19, 30), after=39.0, nodes=2)
@@ -82,9 +92,14 @@ def test_stall_includes_repeated_steps_but_not_missing_capacity() -> None:
 def test_costs_cover_the_whole_trace_when_training_never_resumes() -> None:
     steps = useful_steps(train(range(10), after=0.0, nodes=2))
     trace = two_nodes(Event(0.0, "kill", 1), Event(20.0, "return", 1))
-    assert event_costs(steps, trace, 10.0) == [EventCost("kill", 20.0, None), EventCost("return", 20.0, 20.0)]
+    assert event_costs(steps, trace, 10.0) == [
+        EventCost("kill", 20.0, None),
+        EventCost("return", 20.0, 20.0),
+    ]
 
 
 def test_stall_is_counted_when_only_one_step_has_that_size() -> None:
     records = train(range(10), after=0.0, nodes=2) + train(range(10, 11), after=48.0, nodes=1)
-    assert event_costs(useful_steps(records), two_nodes(Event(0.0, "kill", 1)), 10.0) == [EventCost("kill", 38.0, None)]
+    assert event_costs(useful_steps(records), two_nodes(Event(0.0, "kill", 1)), 10.0) == [
+        EventCost("kill", 38.0, None)
+    ]

@@ -20,4 +20,7 @@ from reknit.bus.jetstream import Refused
 def test_error_is_transient_when_the_broker_can_recover(
     status: int, code: int, description: str, *, transient: bool
 ) -> None:
-    assert Refused({"code": status, "err_code": code, "description": description}).transient is transient
+    assert (
+        Refused({"code": status, "err_code": code, "description": description}).transient
+        is transient
+    )

@@ -29,7 +29,9 @@ class Masked(Model):
         ("mask", float("nan"), False),
     ],
 )
-def test_parameters_must_be_finite_and_buffers_not_nan(tensor: str, value: float, finite: bool) -> None:
+def test_parameters_must_be_finite_and_buffers_not_nan(
+    tensor: str, value: float, finite: bool
+) -> None:
     model = Masked()
     with torch.no_grad():
         getattr(model, tensor)[3] = value
@@ -40,7 +42,9 @@ def test_parameters_must_be_finite_and_buffers_not_nan(tensor: str, value: float
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16, torch.complex64])
 def test_large_values_are_finite_even_if_their_sum_overflows(dtype: torch.dtype) -> None:
     model = torch.nn.Module()
-    model.weight = torch.nn.Parameter(torch.full((1000,), 6e4 if dtype == torch.float16 else 3e38, dtype=dtype))
+    model.weight = torch.nn.Parameter(
+        torch.full((1000,), 6e4 if dtype == torch.float16 else 3e38, dtype=dtype)
+    )
     copied = snapshot(0, model=model)  # type: ignore[arg-type]
     assert weights_are_finite(copied.layout, copied.memory, {"model.weight"})
     with torch.no_grad():

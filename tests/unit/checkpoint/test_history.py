@@ -39,7 +39,9 @@ from reknit.services.checkpoint.decide import Catalog
 
 SKIPPED = StepRanges.parse("25")
 REQUEST = HistoryRequest(id="first", rollback_to=20, skip_steps=SKIPPED, resume="auto")
-CHANGED = HistoryChanged(run="b", generation=3, request=REQUEST, skipped_steps=SKIPPED, previous_step=40)
+CHANGED = HistoryChanged(
+    run="b", generation=3, request=REQUEST, skipped_steps=SKIPPED, previous_step=40
+)
 
 
 def save(root: Path, run: str, step: int, generation: int = 1, **fields: object) -> None:
@@ -70,9 +72,20 @@ def rolled_back(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def submit(root: Path, request: HistoryRequest | None, *, completed: bool = False, latest: bool = False) -> History:
-    last = RunRecord(run="b", script="t", resume_run="a", first_run="a", history_request=REQUEST, completed=completed)
-    spec = JobSubmitted("c", "t", mode="restart", checkpoint_dir=str(root), history_request=request, resume=latest)
+def submit(
+    root: Path, request: HistoryRequest | None, *, completed: bool = False, latest: bool = False
+) -> History:
+    last = RunRecord(
+        run="b",
+        script="t",
+        resume_run="a",
+        first_run="a",
+        history_request=REQUEST,
+        completed=completed,
+    )
+    spec = JobSubmitted(
+        "c", "t", mode="restart", checkpoint_dir=str(root), history_request=request, resume=latest
+    )
     return choose_starting_point(spec, "j", last, automatic=True)[0].history
 
 
@@ -80,13 +93,19 @@ def test_rollback_abandons_delayed_commits_but_not_the_new_history(rolled_back: 
     save(rolled_back, "b", 50)
     assert find_listed("latest", lambda: (str(rolled_back), "j")).manifest.step == 20
     save(rolled_back, "b", 30, generation=3)
-    assert [item.manifest.step for item in candidates(list_manifests(rolled_back, "j"))] == [30, 20, 10]
+    assert [item.manifest.step for item in candidates(list_manifests(rolled_back, "j"))] == [
+        30,
+        20,
+        10,
+    ]
     assert find_listed("30", lambda: (str(rolled_back), "j")).manifest.run == "b"
 
 
 @pytest.mark.parametrize("latest", [False, True])
 def test_resume_inherits_skips(rolled_back: Path, latest: bool) -> None:
-    assert submit(rolled_back, None, latest=latest) == History(skipped_steps=SKIPPED, rollback_steps=(20,))
+    assert submit(rolled_back, None, latest=latest) == History(
+        skipped_steps=SKIPPED, rollback_steps=(20,)
+    )
 
 
 def test_run_from_scratch_inherits_nothing(rolled_back: Path) -> None:
@@ -94,12 +113,16 @@ def test_run_from_scratch_inherits_nothing(rolled_back: Path) -> None:
 
 
 @pytest.mark.parametrize("completed", [False, True])
-@pytest.mark.parametrize(("skip_steps", "resume"), [("25", "auto"), (None, "auto"), ("25", "latest"), ("25", "b")])
+@pytest.mark.parametrize(
+    ("skip_steps", "resume"), [("25", "auto"), (None, "auto"), ("25", "latest"), ("25", "b")]
+)
 def test_rollback_is_repeated_only_for_a_named_run(
     rolled_back: Path, skip_steps: str | None, resume: str, completed: bool
 ) -> None:
     request = create_request(20, skip_steps, resume=resume)
-    assert submit(rolled_back, request, completed=completed).pending == ((request,) if resume == "b" else ())
+    assert submit(rolled_back, request, completed=completed).pending == (
+        (request,) if resume == "b" else ()
+    )
 
 
 def test_new_skips_do_not_repeat_a_rollback(rolled_back: Path) -> None:
@@ -116,24 +139,40 @@ def test_explicit_rollback_is_not_repeated_after_another_command(rolled_back: Pa
     change = history.RecordedChange(event=event, runs=("a", "b"), target_number=2)
     write_record(change_path(rolled_back / "j", 2), msgspec.json.encode(change), overwrite=False)
     save(rolled_back, "b", 30, generation=3)
-    options = {"history_request": create_request(20, None, resume="a"), "resume": True, "resume_run": "a"}
+    options = {
+        "history_request": create_request(20, None, resume="a"),
+        "resume": True,
+        "resume_run": "a",
+    }
     spec = JobSubmitted("d", "t", mode="restart", checkpoint_dir=str(rolled_back), **options)
-    spec, notice = choose_starting_point(spec, "j", RunRecord(run="c", script="t", resume_run="b", first_run="a"))
+    spec, notice = choose_starting_point(
+        spec, "j", RunRecord(run="c", script="t", resume_run="b", first_run="a")
+    )
     assert (spec.resume_run, spec.history.pending) == ("b", ())
     assert "already applied --rollback-to 20" in notice
 
 
-@pytest.mark.parametrize(("rollback_to", "skip_steps"), [(15, None), (30, None), (None, "5-20,99"), (10, "10")])
-def test_submission_is_refused(rolled_back: Path, rollback_to: int | None, skip_steps: str | None) -> None:
+@pytest.mark.parametrize(
+    ("rollback_to", "skip_steps"), [(15, None), (30, None), (None, "5-20,99"), (10, "10")]
+)
+def test_submission_is_refused(
+    rolled_back: Path, rollback_to: int | None, skip_steps: str | None
+) -> None:
     with pytest.raises(UsageError):
         submit(rolled_back, create_request(rollback_to, skip_steps, resume="auto"))
 
 
 def test_abandoned_checkpoints_expire_once_they_are_replaced(rolled_back: Path) -> None:
     save(rolled_back, "b", 21, generation=3)
-    assert not clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() & {"a-g1n30", "b-g1n40"}
+    assert not clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() & {
+        "a-g1n30",
+        "b-g1n40",
+    }
     save(rolled_back, "b", 22, generation=3)
-    assert clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() >= {"a-g1n30", "b-g1n40"}
+    assert clean_up_checkpoints(rolled_back, "j", "b", keep=2, catalog=Catalog()).keys() >= {
+        "a-g1n30",
+        "b-g1n40",
+    }
 
 
 def test_retention_keeps_target_of_pending_rollback(tmp_path: Path) -> None:
@@ -156,9 +195,13 @@ def test_restart_is_refused_in_ring_mode() -> None:
         requests.restart(Status("j", mode="ring"), None)
 
 
-@pytest.mark.parametrize(("text", "expected"), [("40,26-30, 28", "25-30,40"), ("25", "25"), ("none", "none")])
+@pytest.mark.parametrize(
+    ("text", "expected"), [("40,26-30, 28", "25-30,40"), ("25", "25"), ("none", "none")]
+)
 def test_skips_are_merged_or_cleared(text: str, expected: str) -> None:
-    assert str(history.skipped_after(create_request(None, text), SKIPPED, latest_step=27)) == expected
+    assert (
+        str(history.skipped_after(create_request(None, text), SKIPPED, latest_step=27)) == expected
+    )
 
 
 @pytest.mark.parametrize("text", ["0", "5-3", "-1", "1,", "a"])
@@ -177,7 +220,9 @@ def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned()
     )
     assert rollback_flags(status, 20) == {"--rollback-to": "20", "--resume": "b"}
     assert rollback_flags(status, 30) == {"--rollback-to": "30"}
-    assert advise_resubmission(status, REQUEST).endswith("with --rollback-to 20 --resume b --skip-steps 25")
+    assert advise_resubmission(status, REQUEST).endswith(
+        "with --rollback-to 20 --resume b --skip-steps 25"
+    )
 
 
 def test_keep_every_requires_a_unit() -> None:
@@ -187,10 +232,16 @@ def test_keep_every_requires_a_unit() -> None:
         convert("1000", kind)
 
 
-def test_listing_marks_final_and_protected_checkpoints(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_listing_marks_final_and_protected_checkpoints(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for step in 10, 20:
         save(tmp_path, "a", step)
     save(tmp_path, "b", 30, ends_training=True, steps_before_spikes=(15,), normal_loss_step=25)
     ls.__wrapped__(job="j", nats=None, checkpoint_dir=str(tmp_path))
     rows = capsys.readouterr().out.splitlines()[-3:]
-    assert [row.partition("(")[2].partition(")")[0] for row in rows] == ["final", "", "before spike"]
+    assert [row.partition("(")[2].partition(")")[0] for row in rows] == [
+        "final",
+        "",
+        "before spike",
+    ]

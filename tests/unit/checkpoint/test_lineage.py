@@ -74,7 +74,9 @@ def test_latest_lineage_is_chosen_when_it_has_most_steps() -> None:
 def test_choice_is_ambiguous_when_older_lineage_has_more_steps() -> None:
     with pytest.raises(UsageError, match="is ambiguous") as caught:
         select_lineage("j", SHORT_AFTER_LONG, "")
-    assert caught.value.hint == ("select a run with --resume RUN: run b at step 5; run a at step 100")
+    assert caught.value.hint == (
+        "select a run with --resume RUN: run b at step 5; run a at step 100"
+    )
     for run, step in (("a", 100), ("b", 5)):
         line = select_lineage("j", SHORT_AFTER_LONG, run)
         assert line is not None
@@ -94,8 +96,15 @@ def steps(found: list[Listed]) -> list[tuple[str, int]]:
 def test_fallback_candidates_stay_within_lineage() -> None:
     # Run c resumes from run a, which the user selected even though run b is more recent.
     manifests = saved(("a", 10, ""), ("a", 20, "a-10"), ("b", 5, ""), ("c", 30, "a-20"))
-    assert steps(candidates(listed(manifests), run="c", resume=True, after="a")) == [("c", 30), ("a", 20), ("a", 10)]
-    assert steps(candidates(listed(manifests[:3]), run="c", resume=True, after="a")) == [("a", 20), ("a", 10)]
+    assert steps(candidates(listed(manifests), run="c", resume=True, after="a")) == [
+        ("c", 30),
+        ("a", 20),
+        ("a", 10),
+    ]
+    assert steps(candidates(listed(manifests[:3]), run="c", resume=True, after="a")) == [
+        ("a", 20),
+        ("a", 10),
+    ]
     assert steps(candidates(listed(manifests[:3]), run="c", resume=True)) == [("b", 5)]
     assert steps(candidates(listed(manifests), run="b", resume=False)) == [("b", 5)]
 
@@ -138,15 +147,22 @@ def test_submission_records_resumed_run(tmp_path: Path) -> None:
     settled, message = choose_starting_point(spec, "j")
     assert settled.resume_run == "c"
     assert message == "resuming from run c at step 40, checkpoint c-40"
-    fresh, message = choose_starting_point(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")
+    fresh, message = choose_starting_point(
+        JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j"
+    )
     assert not fresh.resume_run
-    assert message == "starting at step 0; add --resume latest to resume from the checkpoint at step 40"
+    assert (
+        message
+        == "starting at step 0; add --resume latest to resume from the checkpoint at step 40"
+    )
 
 
 def test_incomplete_run_is_resumed_automatically_when_it_has_checkpoint(tmp_path: Path) -> None:
     where = place(tmp_path, SHORT_AFTER_LONG)
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where)
-    settled, message = choose_starting_point(spec, "j", RunRecord(run="a", script="s.py"), automatic=True)
+    settled, message = choose_starting_point(
+        spec, "j", RunRecord(run="a", script="s.py"), automatic=True
+    )
     assert (settled.resume, settled.resume_run) == (True, "a"), (
         "the run's own lineage must be used, even if another is more recent"
     )
@@ -155,10 +171,15 @@ def test_incomplete_run_is_resumed_automatically_when_it_has_checkpoint(tmp_path
     unsaved = RunRecord(run="x", script="s.py", resume_run="a", first_run="first")
     settled = choose_starting_point(spec, "j", unsaved, automatic=True)[0]
     assert (settled.resume_run, settled.first_run) == ("a", "first")
-    assert choose_starting_point(spec, "j", RunRecord(run="x", script="s.py"), automatic=True)[0] == spec
+    assert (
+        choose_starting_point(spec, "j", RunRecord(run="x", script="s.py"), automatic=True)[0]
+        == spec
+    )
 
 
-def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(tmp_path: Path) -> None:
+def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(
+    tmp_path: Path,
+) -> None:
     torn = tmp_path / "j/step-00000050-d-50"
     torn.mkdir(parents=True)
     (torn / "manifest.json").write_text("{")
@@ -170,10 +191,19 @@ def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(tmp
 def test_ambiguous_resume_is_rejected_before_submission(tmp_path: Path) -> None:
     where = place(tmp_path, SHORT_AFTER_LONG)
     with pytest.raises(UsageError, match="is ambiguous"):
-        choose_starting_point(JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j")
+        choose_starting_point(
+            JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j"
+        )
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True, resume_run="a")
-    assert choose_starting_point(spec, "j")[1] == "resuming from run a at step 100, checkpoint a-100"
-    assert "--resume RUN" in choose_starting_point(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")[1]
+    assert (
+        choose_starting_point(spec, "j")[1] == "resuming from run a at step 100, checkpoint a-100"
+    )
+    assert (
+        "--resume RUN"
+        in choose_starting_point(JobSubmitted(run="new", script="s.py", checkpoint_dir=where), "j")[
+            1
+        ]
+    )
 
 
 def test_unreadable_manifest_is_reported(tmp_path: Path) -> None:
@@ -181,5 +211,7 @@ def test_unreadable_manifest_is_reported(tmp_path: Path) -> None:
     torn = tmp_path / "j/step-00000050-d-50"
     torn.mkdir()
     (torn / "manifest.json").write_text("{")
-    message = choose_starting_point(JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j")[1]
+    message = choose_starting_point(
+        JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j"
+    )[1]
     assert "invalid checkpoint step-00000050-d-50" in message

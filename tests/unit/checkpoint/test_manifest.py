@@ -1,4 +1,6 @@
-"""Tests for selecting the latest verified checkpoint of a job and reporting the ones that are skipped."""
+"""Tests for selecting the latest verified checkpoint of a job and reporting the ones that are
+skipped.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,14 @@ def test_manifest_round_trips() -> None:
     stored = StoredFile(number=0, bytes=3, hash="ab", worker="w")
     index = StoredFile(number=-1, bytes=3, hash="ab", worker="w")
     manifest = Manifest(
-        checkpoint="c", number=1, job=JOB, run="r", step=5, index=index, chunks=(stored,), chain=2**64 - 1
+        checkpoint="c",
+        number=1,
+        job=JOB,
+        run="r",
+        step=5,
+        index=index,
+        chunks=(stored,),
+        chain=2**64 - 1,
     )
     assert decode_manifest(encode_manifest(manifest)) == manifest
 
@@ -123,7 +132,17 @@ def change_number(path: Path) -> str:
     return path.name
 
 
-DAMAGE = [flip, truncate, empty, swap, lengthen, remove, tear_manifest, empty_manifest, change_number]
+DAMAGE = [
+    flip,
+    truncate,
+    empty,
+    swap,
+    lengthen,
+    remove,
+    tear_manifest,
+    empty_manifest,
+    change_number,
+]
 
 
 # https://github.com/llnl/scr/issues/174: a job kept restarting from a corrupt checkpoint.
@@ -159,7 +178,8 @@ def test_any_bit_flip_in_manifest_is_detected(tmp_path: Path) -> None:
         data = bytearray(good)
         data[at] ^= 4
         try:
-            assert decode_manifest(bytes(data)) == whole  # Only a change to trailing whitespace can go undetected.
+            # Only a change to trailing whitespace can go undetected.
+            assert decode_manifest(bytes(data)) == whole
         except CheckpointError:
             continue
 
@@ -181,7 +201,9 @@ def test_foreign_directories_are_ignored(tmp_path: Path) -> None:
     (tmp_path / JOB / "ckpt-9999" / MANIFEST).write_text("{}")
     other = tmp_path / JOB / "step-00009999-x"
     shutil.copytree(own, other)
-    manifest = msgspec.structs.replace(read_manifest(own), job="another", checkpoint="x", step=9999, number=99)
+    manifest = msgspec.structs.replace(
+        read_manifest(own), job="another", checkpoint="x", step=9999, number=99
+    )
     write_manifest(other, manifest)
     found, skipped = latest_verified(tmp_path, JOB)
     assert found is not None
@@ -250,14 +272,20 @@ def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(CheckpointError, match="not a valid checkpoint file name"):
         decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=(bad,))))
     with pytest.raises(CheckpointError, match="each chunk exactly once"):
-        decode_manifest(encode_manifest(msgspec.structs.replace(manifest, chunks=manifest.chunks[1:])))
+        decode_manifest(
+            encode_manifest(msgspec.structs.replace(manifest, chunks=manifest.chunks[1:]))
+        )
 
 
 @pytest.mark.parametrize(("number", "hint"), [(FORMAT - 1, "--init-from"), (FORMAT + 1, "upgrade")])
-def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(tmp_path: Path, number: int, hint: str) -> None:
+def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
+    tmp_path: Path, number: int, hint: str
+) -> None:
     save(tmp_path, 10)
     path = save(tmp_path, 20)
-    write_manifest(path, msgspec.structs.replace(read_manifest(path), format=number, chunks="another schema"))
+    write_manifest(
+        path, msgspec.structs.replace(read_manifest(path), format=number, chunks="another schema")
+    )
     files = set(path.iterdir())
     for operation in (lambda: latest_state(tmp_path, JOB), lambda: delete(path)):
         with pytest.raises(UnsupportedFormat, match=f"{path.name}.*format {number}") as raised:

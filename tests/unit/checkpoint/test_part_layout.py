@@ -11,7 +11,13 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.chunks import file_size, write_chunk
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file, write_manifest
+from reknit.checkpoint.manifest import (
+    INDEX_NUMBER,
+    Manifest,
+    StoredFile,
+    chunk_file,
+    write_manifest,
+)
 from reknit.checkpoint.part_layout import Slice, StoredPart
 from reknit.checkpoint.restore import read_checkpoint
 
@@ -20,14 +26,25 @@ SHARED = bytes(range(128))
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A checkpoint of two ranks, each of which stores half of a replicated tensor and one shard of another."""
+    """A checkpoint of two ranks, each of which stores half of a replicated tensor and one shard of
+    another.
+    """
     path = tmp_path / "step-00000001-c"
     path.mkdir()
     parts = []
     chunks = []
     for rank in range(2):
         shared = StoredTensor("shared", "uint8", (128,), "cpu", 128, segment=9)
-        shard = StoredTensor("w", "uint8", (64,), "cpu", 64, segment=rank, global_offset=(64 * rank,), sharded_like="w")
+        shard = StoredTensor(
+            "w",
+            "uint8",
+            (64,),
+            "cpu",
+            64,
+            segment=rank,
+            global_offset=(64 * rank,),
+            sharded_like="w",
+        )
         encoded = msgpack_codec.encode(Description(tensors=(shared, shard), items={}))
         data = (SHARED[64 * rank :][:64] + bytes([rank] * 64) + encoded).ljust(1024)
         part = StoredPart(
@@ -38,7 +55,9 @@ def path(tmp_path: Path) -> Path:
             size=len(data),
         )
         parts.append(part)
-        digest = write_chunk(path / chunk_file(rank, "w"), memoryview(data), [], lambda _size: None, direct=False)
+        digest = write_chunk(
+            path / chunk_file(rank, "w"), memoryview(data), [], lambda _size: None, direct=False
+        )
         chunks.append(StoredFile(rank, file_size(len(data)), digest, "w"))
     headers = msgpack_codec.encode(parts)
     index = StoredFile(INDEX_NUMBER, len(headers), xxhash.xxh3_128_hexdigest(headers), "w")
@@ -49,7 +68,10 @@ def path(tmp_path: Path) -> Path:
 
 def test_index_has_all_shards_and_joins_a_split_tensor(path: Path) -> None:
     restored = read_checkpoint(path)
-    found = [(entry.path, bytes(restored.memory[entry.offset :][: entry.size])) for entry in restored.layout.entries]
+    found = [
+        (entry.path, bytes(restored.memory[entry.offset :][: entry.size]))
+        for entry in restored.layout.entries
+    ]
     assert found == [("w", bytes(64)), ("w", bytes([1] * 64)), ("shared", SHARED)]
 
 

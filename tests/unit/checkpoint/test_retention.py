@@ -1,4 +1,6 @@
-"""Tests for retention, which never deletes the latest, pinned or foreign checkpoints, or those of other lineages."""
+"""Tests for retention, which never deletes the latest, pinned or foreign checkpoints, or those of
+other lineages.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,10 @@ def item(
 
 
 def deleted_steps(listed: list[Listed], **rule: int) -> list[int]:
-    return [manifest.step for _, manifest, _ in find_deletable(listed, run="r", keep=rule.pop("keep", 2), **rule)]
+    return [
+        manifest.step
+        for _, manifest, _ in find_deletable(listed, run="r", keep=rule.pop("keep", 2), **rule)
+    ]
 
 
 STEPS = [60, 50, 40, 30, 20, 10]
@@ -119,11 +124,19 @@ def test_resumed_run_applies_retention_to_its_lineage() -> None:
 
 
 @given(
-    st.lists(st.tuples(st.integers(1, 500), st.booleans(), st.booleans()), unique_by=lambda x: x[0], max_size=12),
+    st.lists(
+        st.tuples(st.integers(1, 500), st.booleans(), st.booleans()),
+        unique_by=lambda x: x[0],
+        max_size=12,
+    ),
     st.integers(-1, 5),
 )
-def test_latest_valid_checkpoint_is_always_kept(rows: list[tuple[int, bool, bool]], keep: int) -> None:
-    listed = [item(s, pinned=p, problem="bad" if b else "") for s, p, b in sorted(rows, reverse=True)]
+def test_latest_valid_checkpoint_is_always_kept(
+    rows: list[tuple[int, bool, bool]], keep: int
+) -> None:
+    listed = [
+        item(s, pinned=p, problem="bad" if b else "") for s, p, b in sorted(rows, reverse=True)
+    ]
     expected = deleted_steps(listed, keep=keep)
     good = [s for s, _, bad in sorted(rows, reverse=True) if not bad]
     assert not set(expected) & set(good[: max(1, keep)])
@@ -133,11 +146,17 @@ def test_latest_valid_checkpoint_is_always_kept(rows: list[tuple[int, bool, bool
 
 def requiring(listed: Listed, *steps: int) -> Listed:
     requires = tuple(item(step).path.name for step in steps)
-    return dataclasses.replace(listed, manifest=msgspec.structs.replace(listed.manifest, requires=requires))
+    return dataclasses.replace(
+        listed, manifest=msgspec.structs.replace(listed.manifest, requires=requires)
+    )
 
 
 def test_final_checkpoint_of_a_training_is_kept_while_a_remaining_checkpoint_requires_it() -> None:
-    listed = [requiring(item(60), 30), requiring(item(50), 20), requiring(item(40, pinned=True), 10)]
+    listed = [
+        requiring(item(60), 30),
+        requiring(item(50), 20),
+        requiring(item(40, pinned=True), 10),
+    ]
     listed += [item(30), item(20), item(10)]
     assert deleted_steps(listed, keep=1) == [20, 50]
     assert find_dependent_run(listed, "r-30") == "r"
@@ -154,7 +173,9 @@ def test_checkpoint_before_last_normal_loss_is_kept_before_a_spike_is_known() ->
 
 
 def test_checkpoint_before_a_spike_survives_a_requeue_and_expires_with_the_spike() -> None:
-    protector = with_fields(item(60, parent="r-50"), steps_before_spikes=(25,), earlier_runs=("old",))
+    protector = with_fields(
+        item(60, parent="r-50"), steps_before_spikes=(25,), earlier_runs=("old",)
+    )
     listed = [protector, item(20, run="old")]
     assert deleted_steps(listed, keep=1) == []
     assert deleted_steps([item(70, parent="r-60"), *listed], keep=1) == [20, 60]
@@ -166,31 +187,50 @@ def test_first_checkpoint_of_each_interval_is_kept_across_requeues() -> None:
         runs = [f"r{number}" for number in range(hour // 5 + 1)]
         new = item(hour, run=runs[-1], parent=listed[0].manifest.checkpoint if listed else "")
         listed.insert(0, with_fields(new, created=hour * 3600, earlier_runs=tuple(runs[:-1])))
-        deleted = {path for path, *_ in find_deletable(listed, run=runs[-1], keep=2, keep_every=86400)}
+        deleted = {
+            path for path, *_ in find_deletable(listed, run=runs[-1], keep=2, keep_every=86400)
+        }
         listed = [one for one in listed if one.path not in deleted]
     assert [one.manifest.step for one in listed] == [79, 78, 72, 48, 24, 1]
 
 
 def commit(listed: list[Listed], new: Listed, *, keep: int, goal: str = "") -> list[Listed]:
-    """Add a child of the first listed checkpoint, and return the checkpoints that retention keeps."""
+    """Add a child of the first listed checkpoint, and return the checkpoints that retention
+    keeps.
+    """
     parent = listed[0].manifest
     links = {"regular_ancestor": latest_regular(parent), "best_ancestor": best_so_far(goal, parent)}
-    new = with_fields(new, parent=parent.checkpoint, earlier_runs=(*parent.earlier_runs, parent.run), **links)
-    deleted = {path for path, *_ in find_deletable([new, *listed], run=new.manifest.run, keep=keep, goal=goal)}
+    new = with_fields(
+        new, parent=parent.checkpoint, earlier_runs=(*parent.earlier_runs, parent.run), **links
+    )
+    deleted = {
+        path
+        for path, *_ in find_deletable([new, *listed], run=new.manifest.run, keep=keep, goal=goal)
+    }
     return [one for one in (new, *listed) if one.path not in deleted]
 
 
-@given(st.lists(st.tuples(st.booleans(), st.booleans(), st.none() | st.integers(0, 5)), max_size=20))
-def test_only_latest_and_best_checkpoints_remain_across_runs(saves: list[tuple[bool, bool, int | None]]) -> None:
+@given(
+    st.lists(st.tuples(st.booleans(), st.booleans(), st.none() | st.integers(0, 5)), max_size=20)
+)
+def test_only_latest_and_best_checkpoints_remain_across_runs(
+    saves: list[tuple[bool, bool, int | None]],
+) -> None:
     listed = [item(1, measured=0)]
     regular = [1]
     values = {1: 0}
     for step, (starts_run, has_failed, value) in enumerate(saves, 2):
         new = item(step, run=f"r{step}" if starts_run else listed[0].manifest.run, measured=value)
-        listed = commit(listed, with_fields(new, after_failure=has_failed), keep=2, goal="max:val_loss")
+        listed = commit(
+            listed, with_fields(new, after_failure=has_failed), keep=2, goal="max:val_loss"
+        )
         regular += [] if has_failed else [step]
         values[step] = value or 0
-        assert {one.manifest.step for one in listed} == {step, *regular[-2:], max(values, key=values.get)}
+        assert {one.manifest.step for one in listed} == {
+            step,
+            *regular[-2:],
+            max(values, key=values.get),
+        }
 
 
 @pytest.mark.parametrize("reason", ["another branch", "another goal"])
@@ -209,6 +249,11 @@ def test_superseded_best_checkpoint_is_kept_for(reason: str) -> None:
 
 
 def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None:
-    abandoned = [dataclasses.replace(item(step), is_abandoned=True, foreign=True, problem="x") for step in (30, 20)]
+    abandoned = [
+        dataclasses.replace(item(step), is_abandoned=True, foreign=True, problem="x")
+        for step in (30, 20)
+    ]
     listed = [item(60), requiring(item(40, run="branch"), 30), *abandoned]
-    assert [manifest.step for _, manifest, _ in find_expired_abandoned(listed, run="r", keep=1)] == [20]
+    assert [
+        manifest.step for _, manifest, _ in find_expired_abandoned(listed, run="r", keep=1)
+    ] == [20]

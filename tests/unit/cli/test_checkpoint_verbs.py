@@ -28,7 +28,12 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for step in (1, 2, 3):
         with torch.no_grad():
             model.weight.fill_(step)
-        save(tmp_path / "saved", step, parent=parent, tracked=Tracked(model=model, optimizer=optimizer))
+        save(
+            tmp_path / "saved",
+            step,
+            parent=parent,
+            tracked=Tracked(model=model, optimizer=optimizer),
+        )
         parent = f"run-a-{step}"
     save(tmp_path / "saved", 2, run="run-b")
     return tmp_path
@@ -56,7 +61,12 @@ def test_show_and_verify(root: Path) -> None:
     shown = call_json("show", "run-a-3")
     assert (shown["step"], shown["run"]) == (3, "run-a")
     [model] = shown["objects"]
-    assert (model["object"], model["tensors"], model["elements"], model["types"]) == ("model", 2, 6, ["float32"])
+    assert (model["object"], model["tensors"], model["elements"], model["types"]) == (
+        "model",
+        2,
+        6,
+        ["float32"],
+    )
     text = call_for_job("show", "3").stdout
     assert "model" in text
     assert "3 steps and 0 full epochs completed" in text
@@ -76,7 +86,10 @@ def test_export_writes_model_files(root: Path) -> None:
     assert "exported all at step 1 to one.pt" in result.stderr
     assert torch.load("one.pt", weights_only=True)["reknit"]["step"] == 1
     assert "already exists" in call("export", str(directory), "--to", "one.pt", code=2).stderr
-    assert "unsupported export format" in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
+    assert (
+        "unsupported export format"
+        in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
+    )
     assert call("diff", str(directory), "out/model.safetensors", code=1)
     assert call_for_job("diff", "run-a-2", "out/model.safetensors").stderr.endswith("equal\n")
 
@@ -84,7 +97,12 @@ def test_export_writes_model_files(root: Path) -> None:
 def test_diff_reports_changed_tensors(root: Path) -> None:
     found = call_json("diff", "run-a-1", "run-a-3", code=1)
     [weight] = found["differences"]
-    assert (weight["name"], weight["changed"], weight["largest"], weight["relative"]) == ("model.weight", 4, 2.0, 2.0)
+    assert (weight["name"], weight["changed"], weight["largest"], weight["relative"]) == (
+        "model.weight",
+        4,
+        2.0,
+        2.0,
+    )
     assert "4 of 4" in call_for_job("diff", "1", "3", code=1).stdout
     assert call_json("diff", "3", "3")["equal"]
 
@@ -94,7 +112,9 @@ def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
     assert "run-b-2" in call_for_job("show", "2", code=2).stderr
     assert "no checkpoint matching '9'" in call_for_job("show", "9", code=2).stderr
     assert "no such directory" in call_for_job("show", "else/where", code=2).stderr
-    assert call_json("show")["checkpoint"] == "run-b-2", "the default must be the last checkpoint committed"
+    assert call_json("show")["checkpoint"] == "run-b-2", (
+        "the default must be the last checkpoint committed"
+    )
 
 
 def test_pin_unpin_and_rm(root: Path) -> None:

@@ -1,4 +1,6 @@
-"""Tests for the launcher's checkpoint warnings: one per failure, and a summary of what can be resumed."""
+"""Tests for the launcher's checkpoint warnings: one per failure, and a summary of what can be
+resumed.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +85,9 @@ def restored(step: int) -> CheckpointRestored:
         ((restored(40), finished(40, "stopped")), "stopped", ""),
     ],
 )
-def test_final_warning_describes_resumable_state(events: tuple[Event, ...], outcome: str, expected: str) -> None:
+def test_final_warning_describes_resumable_state(
+    events: tuple[Event, ...], outcome: str, expected: str
+) -> None:
     assert unsaved(status(*events), outcome) == expected
 
 
@@ -107,7 +111,9 @@ def test_request_is_shown_until_a_checkpoint_ends() -> None:
 def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
     assert line_of(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
     for state in ("raised", "cleared"):
-        alert = Alert(alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL)  # type: ignore[arg-type]
+        alert = Alert(
+            alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL
+        )  # type: ignore[arg-type]
         assert line_of(alert) is None
 
 
@@ -121,12 +127,22 @@ def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
         ((restored(49),), "latest checkpoint at step 49; 1 later step not saved"),
     ],
 )
-def test_summary_counts_the_unsaved_steps(mode: str, events: tuple[Event, ...], expected: str) -> None:
+def test_summary_counts_the_unsaved_steps(
+    mode: str, events: tuple[Event, ...], expected: str
+) -> None:
     exited = LastStepReported("r", 1, 50)
     found = Status("j")
-    for event in (JobSubmitted(run="r", script="t.py", mode=mode), *events, exited, finished(50, "stopped")):
+    for event in (
+        JobSubmitted(run="r", script="t.py", mode=mode),
+        *events,
+        exited,
+        finished(50, "stopped"),
+    ):
         found = apply_event(found, event, 0.0)
-    assert any(expected in text for text, _ in final_summary(RunSummary("stopped", "SIGTERM", 1.0, found, Failures())))
+    assert any(
+        expected in text
+        for text, _ in final_summary(RunSummary("stopped", "SIGTERM", 1.0, found, Failures()))
+    )
 
 
 def test_checkpoint_that_exceeds_the_grace_period_causes_a_warning() -> None:

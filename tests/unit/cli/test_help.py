@@ -25,7 +25,9 @@ def help_text(*command: str) -> str:
 def sections(text: str) -> dict[str, list[str]]:
     """Return the first word of each entry, by section title."""
     found = re.findall(r"^(\S.*):\n((?:  .*\n)+)", text, re.MULTILINE)
-    return {title: re.findall(r"^  (?:-\w, )?([^\s,]+)", body, re.MULTILINE) for title, body in found}
+    return {
+        title: re.findall(r"^  (?:-\w, )?([^\s,]+)", body, re.MULTILINE) for title, body in found
+    }
 
 
 def command_paths(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -37,14 +39,18 @@ def command_paths(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[st
 def test_help_lists_each_command_in_its_section() -> None:
     shown = sections(help_text())
     del shown["Options"]
-    assert list(shown.items()) == [(title, list(names)) for title, names in COMMAND_SECTIONS.items()]
+    assert list(shown.items()) == [
+        (title, list(names)) for title, names in COMMAND_SECTIONS.items()
+    ]
 
 
 def test_command_summaries_fit_on_one_line() -> None:
     assert not re.findall(r"^   .*", help_text(), re.MULTILINE)
 
 
-@pytest.mark.parametrize("path", list(command_paths(typer.main.get_command(application()))), ids=" ".join)
+@pytest.mark.parametrize(
+    "path", list(command_paths(typer.main.get_command(application()))), ids=" ".join
+)
 def test_help_is_not_truncated_and_fits_80_columns(path: tuple[str, ...]) -> None:
     lines = help_text(*path).splitlines()
     assert not [line for line in lines if len(line) > 80 or re.search(r"[a-z,;:]\.\.\.$", line)]
@@ -61,11 +67,18 @@ def test_run_help_groups_the_flags_by_mode() -> None:
     declared = {flag_of(name): modes_of(name) for name in NAMES}
     modes_by_title = {title: modes for modes, title in MODE_SECTIONS.items()}
     for title, flags in sections(help_text("run")).items():
-        assert {declared.get(flag, BOTH) for flag in flags} == {modes_by_title.get(title, BOTH)}, title
+        assert {declared.get(flag, BOTH) for flag in flags} == {modes_by_title.get(title, BOTH)}, (
+            title
+        )
 
 
 def test_run_help_lists_each_visible_flag_once() -> None:
-    shown = [flag for flags in sections(help_text("run")).values() for flag in flags if flag.startswith("--")]
+    shown = [
+        flag
+        for flags in sections(help_text("run")).values()
+        for flag in flags
+        if flag.startswith("--")
+    ]
     visible = [name for name in NAMES if about(name).metadata["flags"] is not None]
     expected = [flag_of(name) for name in visible if not about(name).metadata["hidden"]]
     assert sorted(shown) == sorted([*expected, "--help"])

@@ -10,6 +10,10 @@ from support.services.watched import MonitoredJob
 
 def test_alerts_of_one_kind_share_a_row() -> None:
     job = MonitoredJob(*(f"w{i}-0" for i in range(6)))
-    job.publish(*(WorkerStuck(worker=w, incarnation=1, node="n", state="T stopped") for w in job.workers))
-    (row,) = (row for row in status_lines.alerts(report(job.state.status)) if row[1] == "worker-stuck")
+    job.publish(
+        *(WorkerStuck(worker=w, incarnation=1, node="n", state="T stopped") for w in job.workers)
+    )
+    (row,) = (
+        row for row in status_lines.alerts(report(job.state.status)) if row[1] == "worker-stuck"
+    )
     assert row[:3] == ("warning", "worker-stuck", "w0-0, w1-0, w2-0 and 3 more")

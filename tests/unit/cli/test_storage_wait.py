@@ -6,7 +6,13 @@ from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
 
 def worker(committed: int) -> WorkerHeartbeat:
     return WorkerHeartbeat(
-        worker="w", incarnation=1, generation=1, step=0, committed=committed, phase="user", in_phase=0.0
+        worker="w",
+        incarnation=1,
+        generation=1,
+        step=0,
+        committed=committed,
+        phase="user",
+        in_phase=0.0,
     )
 
 

@@ -16,7 +16,9 @@ def test_no_warning_when_workers_fit(workers: int, cores: int) -> None:
 
 def test_warning_when_cores_are_oversubscribed() -> None:
     warning = oversubscription_warning(500, 2, 64 * _GIB)
-    assert warning.startswith("500 workers on 2 cores need about 19.5 GiB of memory without a model, and 64.0 GiB")
+    assert warning.startswith(
+        "500 workers on 2 cores need about 19.5 GiB of memory without a model, and 64.0 GiB"
+    )
     assert "--nproc-per-node auto" in warning
 
 

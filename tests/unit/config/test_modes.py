@@ -1,4 +1,6 @@
-"""A setting of the other mode is an error as a flag, and is dropped with a warning if it comes from a shared source."""
+"""A setting of the other mode is an error as a flag, and is dropped with a warning if it comes from
+a shared source.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ ONE_MODE = pytest.mark.parametrize(
     ("ring", "name", "value", "shown"),
     [
         (True, "spares", "2", "--spares"),
-        (True, "verify_weights", True, "--verify-weights"),  # This is the default, but restart mode does not verify.
+        # This is the default, but restart mode does not verify.
+        (True, "verify_weights", True, "--verify-weights"),
         (True, "shared_memory", False, "--no-shared-memory"),
         (True, "labels", "speed=0.5", "--label speed=0.5"),
         (False, "tee", "3", "--tee"),
@@ -27,7 +30,9 @@ ONE_MODE = pytest.mark.parametrize(
 
 
 @ONE_MODE
-def test_flag_is_accepted_only_in_its_mode(tmp_path: Path, ring: bool, name: str, value: Any, shown: str) -> None:
+def test_flag_is_accepted_only_in_its_mode(
+    tmp_path: Path, ring: bool, name: str, value: Any, shown: str
+) -> None:
     settings = resolve({"ring": ring, name: value}, {}, tmp_path)
     assert restrict_to_mode(settings) == (settings, [])
     with pytest.raises(UsageError, match=f"^{shown} can be used only in {settings.mode} mode"):
@@ -35,18 +40,28 @@ def test_flag_is_accepted_only_in_its_mode(tmp_path: Path, ring: bool, name: str
 
 
 @ONE_MODE
-def test_variable_of_the_other_mode_is_dropped(tmp_path: Path, ring: bool, name: str, value: Any, shown: str) -> None:
+def test_variable_of_the_other_mode_is_dropped(
+    tmp_path: Path, ring: bool, name: str, value: Any, shown: str
+) -> None:
     variable = f"REKNIT_{name.upper()}"
-    settings, (warning,) = restrict_to_mode(resolve({"ring": not ring}, {variable: str(value)}, tmp_path))
+    settings, (warning,) = restrict_to_mode(
+        resolve({"ring": not ring}, {variable: str(value)}, tmp_path)
+    )
     assert settings == resolve({"ring": not ring}, {}, tmp_path)
     assert variable in warning
 
 
 def test_jobs_of_both_modes_can_share_a_file(tmp_path: Path) -> None:
-    (tmp_path / "reknit.toml").write_text('spares = 2\nfailure_grace = 1\nlabels = "rack=r7,speed=2"\nthreads = 3')
+    (tmp_path / "reknit.toml").write_text(
+        'spares = 2\nfailure_grace = 1\nlabels = "rack=r7,speed=2"\nthreads = 3'
+    )
 
     restart, warnings = restrict_to_mode(resolve({}, {}, tmp_path))
-    assert (restart.job.spares, restart.node.failure_grace, restart.node.labels) == (0, 1, "rack=r7")
+    assert (restart.job.spares, restart.node.failure_grace, restart.node.labels) == (
+        0,
+        1,
+        "rack=r7",
+    )
     assert len(warnings) == 2
 
     ring, (warning,) = restrict_to_mode(resolve({"ring": True}, {}, tmp_path))

@@ -37,7 +37,9 @@ def test_precedence(
     if toml is not None:
         (tmp_path / "reknit.toml").write_text(toml)
     if pyproject is not None:
-        (tmp_path / "pyproject.toml").write_text(f"[project]\nname = 'x'\n[tool.reknit]\n{pyproject}\n")
+        (tmp_path / "pyproject.toml").write_text(
+            f"[project]\nname = 'x'\n[tool.reknit]\n{pyproject}\n"
+        )
     found = resolve({"slots": flag}, env, tmp_path)
     assert found.job.slots == value
     assert found.sources["slots"].endswith(source)
@@ -68,14 +70,17 @@ def test_precedence(
         ("REKNIT_CHAOS", "1", ("job", "allow_chaos"), True),
     ],
 )
-def test_environment(tmp_path: Path, variable: str, text: str, where: tuple[str, str], value: Any) -> None:
+def test_environment(
+    tmp_path: Path, variable: str, text: str, where: tuple[str, str], value: Any
+) -> None:
     found = resolve({}, {variable: text}, tmp_path)
     assert getattr(getattr(found, where[0]), where[1]) == value
     assert found.sources[where[1]] == f"environment {variable}"
 
 
 @pytest.mark.parametrize(
-    ("text", "value"), [("s3://bucket/x", "s3://bucket/x"), ("file:///tmp/x", "/tmp/x"), ("a:b/c", "a:b/c")]
+    ("text", "value"),
+    [("s3://bucket/x", "s3://bucket/x"), ("file:///tmp/x", "/tmp/x"), ("a:b/c", "a:b/c")],
 )
 def test_checkpoint_dir_accepts_path_or_url(tmp_path: Path, text: str, value: str) -> None:
     assert resolve({"checkpoint_dir": text}, {}, tmp_path).checkpoint.checkpoint_dir == value
@@ -133,7 +138,9 @@ def test_config_file_accepts_a_list_of_node_counts(tmp_path: Path, value: str) -
 
 
 def test_keys_may_be_written_with_hyphens(tmp_path: Path) -> None:
-    (tmp_path / "reknit.toml").write_text('checkpoint-every-steps = 5\nnnodes = 3\nnproc-per-node = "auto"\n')
+    (tmp_path / "reknit.toml").write_text(
+        'checkpoint-every-steps = 5\nnnodes = 3\nnproc-per-node = "auto"\n'
+    )
     found = resolve({}, {}, tmp_path)
     assert found.checkpoint.checkpoint_every_steps == 5
     assert found.job.nnodes == NodeSpan(3, 3)
@@ -155,7 +162,9 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
         assert len(doc) > 20
         assert doc.endswith(".") or "default" in doc
         again = resolve({name: value}, {}, tmp_path)
-        assert again.sources[name] == ("default" if value is None else f"flag {settings.flag_of(name)}")
+        assert again.sources[name] == (
+            "default" if value is None else f"flag {settings.flag_of(name)}"
+        )
 
 
 @pytest.mark.parametrize(
@@ -167,7 +176,9 @@ def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) ->
         ("log_level", "loud"),
     ],
 )
-def test_invalid_value_names_the_setting_and_its_source(tmp_path: Path, name: str, value: str) -> None:
+def test_invalid_value_names_the_setting_and_its_source(
+    tmp_path: Path, name: str, value: str
+) -> None:
     variable = f"REKNIT_{name.upper()}"
     with pytest.raises(InvalidSettingError) as raised:
         resolve({}, {variable: value}, tmp_path)
@@ -186,13 +197,21 @@ def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path
         'alert_webhook = "http://x/"\nprovider_jobs = ["a", "b"]\nmonitor_port = 8080\nsecret = "s"\n'
     )
     found = resolve({}, {"REKNIT_MONITOR_PORT": "9090"}, tmp_path)
-    assert found.monitor == settings.MonitorSettings(alert_webhook="http://x/", provider_jobs="a,b", monitor_port=9090)
+    assert found.monitor == settings.MonitorSettings(
+        alert_webhook="http://x/", provider_jobs="a,b", monitor_port=9090
+    )
     assert from_environment(settings.MonitorSettings, found.exported()) == found.monitor
     assert "REKNIT_SECRET" not in found.exported()
 
 
 def test_unknown_variables_are_detected() -> None:
-    env = {"REKNIT_SLOT": "1", "REKNIT_SLOTS": "1", "REKNIT_TRACE_DIR": "x", "PATH": "x", "PET_OTHER": "x"}
+    env = {
+        "REKNIT_SLOT": "1",
+        "REKNIT_SLOTS": "1",
+        "REKNIT_TRACE_DIR": "x",
+        "PATH": "x",
+        "PET_OTHER": "x",
+    }
     assert unknown_env(env) == [("REKNIT_SLOT", "REKNIT_SLOTS")]
 
 

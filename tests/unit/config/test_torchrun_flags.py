@@ -1,4 +1,6 @@
-"""Tests for torchrun compatibility without processes: flags, job names and joining an existing run."""
+"""Tests for torchrun compatibility without processes: flags, job names and joining an existing
+run.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,13 @@ from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, about, env_names
-from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, interpret, name_from, parse_endpoint
+from reknit.config.torchrun_flags import (
+    Rendezvous,
+    TorchrunConfig,
+    interpret,
+    name_from,
+    parse_endpoint,
+)
 from reknit.deploy import local_addresses, rendezvous
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted
 from reknit.events.subjects import valid_name
@@ -28,7 +36,11 @@ from reknit.job.run import lifecycle
 from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
 
 ROOT = Path(__file__).parents[3]
-ACTIONS = [action for action in get_args_parser()._actions if action.option_strings and action.dest != "help"]
+ACTIONS = [
+    action
+    for action in get_args_parser()._actions
+    if action.option_strings and action.dest != "help"
+]
 SETTING_OF = {"local_addr": "host", "shutdown_timeout": "grace"}
 
 
@@ -36,11 +48,17 @@ def parse(*argv: str) -> dict[str, Any]:
     """Return the parameter values that ``reknit run`` parses from the given arguments."""
     group: Any = typer.main.get_command(application("run"))
     parent = group.make_context("reknit", ["run"])
-    return dict(group.commands["run"].make_context("run", [*argv, "train.py"], parent=parent).params)
+    return dict(
+        group.commands["run"].make_context("run", [*argv, "train.py"], parent=parent).params
+    )
 
 
 def settings_of(command: str, **variables: str) -> Settings:
-    flags = {name: value for name, value in parse(*command.split()).items() if name in NAMES and value not in ([], ())}
+    flags = {
+        name: value
+        for name, value in parse(*command.split()).items()
+        if name in NAMES and value not in ([], ())
+    }
     return resolve(flags, variables, Path(__file__).parent)
 
 
@@ -64,13 +82,22 @@ def test_every_torchrun_flag_and_variable_is_accepted(action: argparse.Action) -
 
 def test_flags_can_be_abbreviated() -> None:
     parsed = parse("--nnode=2", "--nproc_per", "3", "--node", "a", "--node_r=1")
-    assert [parsed[name] for name in ("nnodes", "nproc_per_node", "node", "node_rank")] == ["2", "3", "a", "1"]
+    assert [parsed[name] for name in ("nnodes", "nproc_per_node", "node", "node_rank")] == [
+        "2",
+        "3",
+        "a",
+        "1",
+    ]
 
 
 def test_documentation_lists_every_torchrun_flag_and_variable() -> None:
-    documented = set(re.findall(r"`([\w-]+)`", (ROOT / "docs/reference/torchrun-flags.md").read_text()))
+    documented = set(
+        re.findall(r"`([\w-]+)`", (ROOT / "docs/reference/torchrun-flags.md").read_text())
+    )
     flags = {flag for action in ACTIONS for flag in action.option_strings if "_" not in flag}
-    variables = {f"PET_{action.dest.upper()}" for action in ACTIONS if isinstance(action, env | check_env)}
+    variables = {
+        f"PET_{action.dest.upper()}" for action in ACTIONS if isinstance(action, env | check_env)
+    }
     assert flags | variables <= documented
 
 
@@ -78,10 +105,18 @@ def test_documentation_lists_every_torchrun_flag_and_variable() -> None:
     ("command", "expected", "node_rank"),
     [
         ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a", Rendezvous("a", 29400), -1),
-        ("--nnodes 2 --rdzv-backend c10d --node-rank 1 --master-addr a", Rendezvous("localhost", 29400), -1),
+        (
+            "--nnodes 2 --rdzv-backend c10d --node-rank 1 --master-addr a",
+            Rendezvous("localhost", 29400),
+            -1,
+        ),
         ("--nnodes 1:2 --rdzv-endpoint [::1]:5", Rendezvous("::1", 5), 0),
         ("--nnodes 2 --node-rank 0 --master-addr a", Rendezvous("a", 29500, is_host=True), 0),
-        ("--nnodes 2 --node-rank 1 --master-addr a --rdzv-endpoint b:5", Rendezvous("b", 5, is_host=False), 1),
+        (
+            "--nnodes 2 --node-rank 1 --master-addr a --rdzv-endpoint b:5",
+            Rendezvous("b", 5, is_host=False),
+            1,
+        ),
         ("--nnodes 2", Rendezvous("127.0.0.1", 29500), 0),
         ("--nnodes 2 --job j", None, -1),
         ("--nnodes 2 --rdzv-endpoint localhost:0", None, -1),
@@ -90,12 +125,16 @@ def test_documentation_lists_every_torchrun_flag_and_variable() -> None:
         ("--rdzv-backend c10d --rdzv-endpoint a:5", None, -1),
     ],
 )
-def test_rendezvous_follows_torchrun_precedence(command: str, expected: Rendezvous | None, node_rank: int) -> None:
+def test_rendezvous_follows_torchrun_precedence(
+    command: str, expected: Rendezvous | None, node_rank: int
+) -> None:
     flags = interpreted(command)
     assert (flags.rendezvous, flags.ranks.node_rank) == (expected, node_rank)
 
 
-@pytest.mark.parametrize("endpoint", ["a", "a.b-c:1", "10.0.0.1:65535", "[::1]", "[::1]:0", "::1:5", " a:5 "])
+@pytest.mark.parametrize(
+    "endpoint", ["a", "a.b-c:1", "10.0.0.1:65535", "[::1]", "[::1]:0", "::1:5", " a:5 "]
+)
 def test_endpoint_is_parsed_as_torch_parses_it(endpoint: str) -> None:
     assert parse_endpoint(endpoint) == parse_rendezvous_endpoint(endpoint, 29400)
 
@@ -113,7 +152,9 @@ def test_endpoint_is_parsed_as_torch_parses_it(endpoint: str) -> None:
         ("--rdzv-id x --job j", "x", "j", 0),
     ],
 )
-def test_run_id_job_name_and_master_port(command: str, run_id: str, job: str, master_port: int) -> None:
+def test_run_id_job_name_and_master_port(
+    command: str, run_id: str, job: str, master_port: int
+) -> None:
     flags = interpreted(command)
     assert (flags.ranks.run_id, flags.job, flags.ranks.master_port) == (run_id, job, master_port)
 
@@ -124,9 +165,16 @@ def test_any_rdzv_id_gives_a_distinct_valid_job_name() -> None:
 
 
 def test_rdzv_conf_sets_timeouts_and_host() -> None:
-    flags = interpreted("--nnodes 2 --rdzv-conf join_timeout=7,last_call_timeout=9,is_host=f,read_timeout=1")
-    assert (flags.rendezvous, flags.last_call) == (Rendezvous("127.0.0.1", 29500, is_host=False, timeout=7), 9)
-    assert [note.partition(":")[0] for note in flags.notes] == ["--rdzv-conf read_timeout has no effect"]
+    flags = interpreted(
+        "--nnodes 2 --rdzv-conf join_timeout=7,last_call_timeout=9,is_host=f,read_timeout=1"
+    )
+    assert (flags.rendezvous, flags.last_call) == (
+        Rendezvous("127.0.0.1", 29500, is_host=False, timeout=7),
+        9,
+    )
+    assert [note.partition(":")[0] for note in flags.notes] == [
+        "--rdzv-conf read_timeout has no effect"
+    ]
     assert interpreted("--last-call 1 --rdzv-conf last_call_timeout=9").last_call == 1
 
 
@@ -149,7 +197,10 @@ def test_flag_without_effect_gives_one_note(command: str) -> None:
 
 
 def test_rank_options_are_parsed() -> None:
-    command = "-r 3 -t 0:1,1:2 --duplicate-stdout-filters a,,b,c --signals-to-handle SIGUSR1 --virtual-local-rank"
+    command = (
+        "-r 3 -t 0:1,1:2 --duplicate-stdout-filters a,,b,c --signals-to-handle SIGUSR1 "
+        "--virtual-local-rank"
+    )
     ranks = interpreted(command, PET_LOCAL_RANKS_FILTER="0,2").ranks
     assert (ranks.redirects, ranks.tee, ranks.local_ranks_filter) == ({-1: 3}, {0: 1, 1: 2}, (0, 2))
     assert (ranks.duplicate_stdout_filters, ranks.virtual_local_rank) == (("a,b", "c"), True)
@@ -164,7 +215,9 @@ def test_shutdown_timeout_sets_the_grace_period() -> None:
 def test_restart_mode_uses_every_flag_of_torchrun() -> None:
     for action in ACTIONS:
         declared = about(SETTING_OF.get(action.dest, action.dest)).metadata
-        assert all("restart" in modes for modes in (declared["modes"], *declared["value_modes"].values())), action.dest
+        assert all(
+            "restart" in modes for modes in (declared["modes"], *declared["value_modes"].values())
+        ), action.dest
 
 
 def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
@@ -174,10 +227,17 @@ def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
     monkeypatch.setattr(
         local_addresses.socket,
         "getaddrinfo",
-        lambda host, *args, **kwargs: resolve_name("127.0.1.1" if host == "node0" else host, *args, **kwargs),
+        lambda host, *args, **kwargs: resolve_name(
+            "127.0.1.1" if host == "node0" else host, *args, **kwargs
+        ),
     )
     meeting = rendezvous.locate(
-        Rendezvous("node0", 5), job_id="", choose_name=lambda: ("j", False), secret="s", home=Home(tmp_path), host=""
+        Rendezvous("node0", 5),
+        job_id="",
+        choose_name=lambda: ("j", False),
+        secret="s",
+        home=Home(tmp_path),
+        host="",
     )
     assert (meeting.may_host, meeting.address) == (True, local_addresses.external_address())
 
@@ -201,7 +261,9 @@ def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
     assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == StartDecision(
         OTHER_COMMAND, 1, gives_up="old"
     )
-    assert decide(JoiningNode(RING, "a"), AgentLeft(node="a"), spec=RING) == JoinDecision(RING, "a", interrupted=True)
+    assert decide(JoiningNode(RING, "a"), AgentLeft(node="a"), spec=RING) == JoinDecision(
+        RING, "a", interrupted=True
+    )
 
 
 def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode() -> None:
@@ -209,7 +271,9 @@ def test_rendezvous_admits_spares_and_other_arguments_unless_run_is_in_ring_mode
     assert decide(joining_node, alive="a b") == JoinDecision(SUBMITTED, "c", interrupted=False)
     with pytest.raises(UsageError, match="argument 1"):
         decide(
-            JoiningNode(msgspec.structs.replace(OTHER_COMMAND, mode="ring"), "c", rendezvous=True), alive="a", spec=RING
+            JoiningNode(msgspec.structs.replace(OTHER_COMMAND, mode="ring"), "c", rendezvous=True),
+            alive="a",
+            spec=RING,
         )
     with pytest.raises(UsageError, match="argument 1"):
         decide(JoiningNode(OTHER_COMMAND, "c"), alive="a")
@@ -223,6 +287,8 @@ def test_node_is_late_for_completed_run_only_when_run_id_matches() -> None:
 
 @pytest.mark.parametrize("rendezvous", [False, True])
 @pytest.mark.parametrize(("job", "command"), [(RING, SUBMITTED), (SUBMITTED, RING)])
-def test_node_in_a_different_mode_is_rejected(job: JobSubmitted, command: JobSubmitted, rendezvous: bool) -> None:
+def test_node_in_a_different_mode_is_rejected(
+    job: JobSubmitted, command: JobSubmitted, rendezvous: bool
+) -> None:
     with pytest.raises(UsageError, match="--ring"):
         decide(JoiningNode(command, "c", rendezvous=rendezvous), alive="a", spec=job)

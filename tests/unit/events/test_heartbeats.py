@@ -9,7 +9,8 @@ from reknit.events import heartbeats
 
 def test_total_heartbeat_rate_is_at_most_1000_per_second() -> None:
     rates = {
-        members: members / heartbeats.heartbeat_stride(members) / heartbeats.INTERVAL for members in range(1, 1001)
+        members: members / heartbeats.heartbeat_stride(members) / heartbeats.INTERVAL
+        for members in range(1, 1001)
     }
     assert max(rates.values()) <= 1000
     assert rates[250] == 1000  # Up to this size, workers send heartbeats at the full rate.

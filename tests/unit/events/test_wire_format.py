@@ -64,7 +64,9 @@ def test_samples_use_non_default_values(sample: Event | Heartbeat) -> None:
 def test_unknown_field_is_ignored(sample: Event | Heartbeat) -> None:
     plain = msgpack_codec.unpack(msgpack_codec.encode(sample))
     assert (
-        msgpack_codec.decode(msgpack_codec.pack({**plain, "from_the_future": [1, {"a": b"b"}]}), area_of(sample))
+        msgpack_codec.decode(
+            msgpack_codec.pack({**plain, "from_the_future": [1, {"a": b"b"}]}), area_of(sample)
+        )
         == sample
     )
 
@@ -85,8 +87,18 @@ def test_only_fields_with_defaults_may_be_missing(sample: Event | Heartbeat) -> 
 def test_event_subject_is_stored_and_contains_job_and_area(sample: Event) -> None:
     subject = subject_of("job-1", sample)
     job, area = job_and_area(subject)
-    assert (job, area) == job_and_area(f"live.{subject}") == ("job-1", kind_of(sample).partition(".")[0])
-    assert sum(fnmatch.fnmatch(subject, one.replace(">", "*")) for one in (*STORED_SUBJECTS, LEDGER_SUBJECT)) == 1
+    assert (
+        (job, area)
+        == job_and_area(f"live.{subject}")
+        == ("job-1", kind_of(sample).partition(".")[0])
+    )
+    assert (
+        sum(
+            fnmatch.fnmatch(subject, one.replace(">", "*"))
+            for one in (*STORED_SUBJECTS, LEDGER_SUBJECT)
+        )
+        == 1
+    )
 
 
 def test_all_areas_but_heartbeats_are_stored() -> None:

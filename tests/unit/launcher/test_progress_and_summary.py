@@ -1,4 +1,6 @@
-"""Tests for the launcher's output: progress lines, event lines and the final summary with the root cause."""
+"""Tests for the launcher's output: progress lines, event lines and the final summary with the root
+cause.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,9 @@ def submitted(run: str = "r") -> JobSubmitted:
 
 
 def failed(worker: str, error: str = "ValueError: boom", step: int = 7) -> WorkerFailed:
-    return WorkerFailed(worker=worker, incarnation=1, error=error, traceback=f"Traceback\n{error}", step=step)
+    return WorkerFailed(
+        worker=worker, incarnation=1, error=error, traceback=f"Traceback\n{error}", step=step
+    )
 
 
 def exited(
@@ -91,7 +95,11 @@ def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
         exited("w2", -9),
     )
     assert found.root is not None
-    assert (found.root.worker, found.root.what, found.root.log) == ("w3", "ValueError: boom", "/logs/w3.log")
+    assert (found.root.worker, found.root.what, found.root.log) == (
+        "w3",
+        "ValueError: boom",
+        "/logs/w3.log",
+    )
     assert [f.worker for f in found.secondary_failures] == ["w1", "w2"]
 
 
@@ -133,9 +141,17 @@ def test_failure_description(event: Event, what: str) -> None:
 
 
 def test_failure_summary_starts_with_root_cause() -> None:
-    found = failures(submitted(), failed("w3"), exited("w3"), *(exited("w1", -9, incarnation=i) for i in range(3)))
+    found = failures(
+        submitted(),
+        failed("w3"),
+        exited("w3"),
+        *(exited("w1", -9, incarnation=i) for i in range(3)),
+    )
     printed = [
-        text for text, _ in final_summary(RunSummary("failed", "restart limit reached", 12.34, Status("j"), found))
+        text
+        for text, _ in final_summary(
+            RunSummary("failed", "restart limit reached", 12.34, Status("j"), found)
+        )
     ]
     assert printed == [
         "root cause: worker w3 on n in step 7: ValueError: boom",
@@ -148,9 +164,17 @@ def test_failure_summary_starts_with_root_cause() -> None:
 
 
 def test_identical_failures_are_grouped() -> None:
-    again = [msgspec.structs.replace(failed(w), incarnation=i) for w, i in (("w3", 2), ("w1", 1), ("w3", 3))]
+    again = [
+        msgspec.structs.replace(failed(w), incarnation=i)
+        for w, i in (("w3", 2), ("w1", 1), ("w3", 3))
+    ]
     found = failures(submitted(), failed("w3"), exited("w3"), *again, exited("w2", -9))
-    printed = [text for text, _ in final_summary(RunSummary("failed", "repeated failure", 1.0, Status("j"), found))]
+    printed = [
+        text
+        for text, _ in final_summary(
+            RunSummary("failed", "repeated failure", 1.0, Status("j"), found)
+        )
+    ]
     assert printed[4:6] == [
         "  occurred 4 times: w3 (3), w1 (1)",
         "  then: worker w2 on n: killed by signal 9 (SIGKILL)",
@@ -159,18 +183,31 @@ def test_identical_failures_are_grouped() -> None:
 
 def test_failure_summary_omits_root_cause_when_unknown() -> None:
     printed = [
-        text for text, _ in final_summary(RunSummary("failed", "the agent exited", 1.0, Status("j"), Failures()))
+        text
+        for text, _ in final_summary(
+            RunSummary("failed", "the agent exited", 1.0, Status("j"), Failures())
+        )
     ]
     assert printed == ["failed: j (1.0 s): the agent exited"]
 
 
 def test_summary_warns_when_no_step_was_trained_in_ring() -> None:
     end = JobFinished(run="r", outcome="completed", reason="all scripts ended")
-    printed = [text for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, status(end), Failures()))]
-    assert printed[0] == "completed: j (1.0 s): the script exited, but no step was trained in the ring"
+    printed = [
+        text
+        for text, _ in final_summary(
+            RunSummary("completed", end.reason, 1.0, status(end), Failures())
+        )
+    ]
+    assert (
+        printed[0] == "completed: j (1.0 s): the script exited, but no step was trained in the ring"
+    )
     assert "each worker ran the whole script independently" in printed[1]
     trained = status(registered("w1"), world("w1"), end)
-    printed = [text for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, trained, Failures()))]
+    printed = [
+        text
+        for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, trained, Failures()))
+    ]
     assert printed[0] == "completed: j (1.0 s)"
 
 
@@ -181,10 +218,18 @@ def status(*events: Event) -> Status:
     return found
 
 
-def world(*names: str, status: str = "running", awaiting: str = "", removed: tuple[str, ...] = ()) -> WorldChanged:
+def world(
+    *names: str, status: str = "running", awaiting: str = "", removed: tuple[str, ...] = ()
+) -> WorldChanged:
     members = tuple(Member(worker=n, incarnation=1, node="n", pid=1, address="a:1") for n in names)
     return WorldChanged(
-        generation=3, run="r", status=status, members=members, reason="test reason", awaiting=awaiting, removed=removed
+        generation=3,
+        run="r",
+        status=status,
+        members=members,
+        reason="test reason",
+        awaiting=awaiting,
+        removed=removed,
     )
 
 
@@ -193,7 +238,9 @@ def spares(*names: str) -> tuple[Member, ...]:
 
 
 def registered(worker: str) -> WorkerRegistered:
-    return WorkerRegistered(worker=worker, incarnation=1, node="n", run="r", pid=1, address="a:1", terms=TERMS)
+    return WorkerRegistered(
+        worker=worker, incarnation=1, node="n", run="r", pid=1, address="a:1", terms=TERMS
+    )
 
 
 def test_live_line_shows_job_state() -> None:
@@ -202,15 +249,22 @@ def test_live_line_shows_job_state() -> None:
     assert live_line(status(started)) == "starting: 1 worker, 0 ready"
     away = [msgspec.structs.replace(started, worker="w2"), exited("w2", -15, expected=True)]
     assert live_line(status(started, *away)) == "starting: 1 worker, 0 ready"
-    assert live_line(status(world(status="paused", awaiting="1 more node"))) == "waiting for 1 more node"
+    assert (
+        live_line(status(world(status="paused", awaiting="1 more node")))
+        == "waiting for 1 more node"
+    )
     running = status(registered("w1"), registered("w2"), world("w1", "w2"))
     assert live_line(running) == "step 0/20  2 workers"
-    spare = msgspec.structs.replace(world("w1", "w2"), members=(*world("w1").members, *spares("w2")))
+    spare = msgspec.structs.replace(
+        world("w1", "w2"), members=(*world("w1").members, *spares("w2"))
+    )
     assert (
         live_line(apply_event(running, msgspec.structs.replace(spare, generation=4), 1.0))
         == "step 0/20  1 worker and 1 spare"
     )
-    assert live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
+    assert (
+        live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
+    )
     early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
     ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
     assert live_line(ten) == "step 15/20  epoch 2/2  2 workers", (
@@ -220,7 +274,15 @@ def test_live_line_shows_job_state() -> None:
     gone = apply_event(dataclasses.replace(running, wanted=2), left, 1.0)
     assert live_line(gone).endswith("  1 worker  degraded: w2 is missing")
     heartbeat = WorkerHeartbeat(
-        worker="w1", incarnation=1, generation=3, step=12, committed=12, epoch=1, loss=0.25, rate=1234.5, current=True
+        worker="w1",
+        incarnation=1,
+        generation=3,
+        step=12,
+        committed=12,
+        epoch=1,
+        loss=0.25,
+        rate=1234.5,
+        current=True,
     )
     assert live_line(apply_heartbeat(running, heartbeat, 1.0)) == (
         "step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers"
@@ -228,7 +290,9 @@ def test_live_line_shows_job_state() -> None:
 
 
 def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
-    """The membership is left over from a launcher that was killed, and the same command was run again."""
+    """The membership is left over from a launcher that was killed, and the same command was run
+    again.
+    """
     before = status(registered("w1"), registered("w2"), world("w1", "w2"), steps(4))
     assert not is_in_progress(before)
     assert live_line(before, started=False) == "starting; 5 of 20 steps already committed"
@@ -236,19 +300,34 @@ def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
     heartbeat = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
     restarting = apply_heartbeat(apply_event(before, restarted, 1.0), heartbeat, 1.0)
     assert not is_in_progress(restarting), "the heartbeat is from a new incarnation"
-    assert live_line(restarting, started=False) == "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
-    paused = msgspec.structs.replace(world(status="paused", awaiting="a worker", removed=("w1", "w2")), generation=4)
+    assert (
+        live_line(restarting, started=False)
+        == "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
+    )
+    paused = msgspec.structs.replace(
+        world(status="paused", awaiting="a worker", removed=("w1", "w2")), generation=4
+    )
     expected = "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
     assert live_line(apply_event(restarting, paused, 2.0), started=False) == expected
     paused_line = live_line(apply_event(before, paused, 2.0), started=False)
     assert paused_line == f"step 5/20  0 workers  paused: waiting for a worker ({ADD_WORKERS_HINT})"
-    assert progress_key(before, started=False) != progress_key(restarting, started=False) != progress_key(restarting)
-    with_heartbeat = apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3), 1.0)
+    assert (
+        progress_key(before, started=False)
+        != progress_key(restarting, started=False)
+        != progress_key(restarting)
+    )
+    with_heartbeat = apply_heartbeat(
+        before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3), 1.0
+    )
     assert not is_in_progress(with_heartbeat), "the worker may not find a checkpoint to restore"
     restored = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=3)
     assert is_in_progress(apply_event(with_heartbeat, restored, 2.0))
     assert is_in_progress(
-        apply_heartbeat(before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3, committed=5), 1.0)
+        apply_heartbeat(
+            before,
+            msgspec.structs.replace(heartbeat, incarnation=1, generation=3, committed=5),
+            1.0,
+        )
     )
 
 
@@ -269,16 +348,34 @@ def steps(last: int) -> StepsCommitted:
         (world("w1", status="finished"), None),
         (
             Alert(
-                alert="stuck", subject="w1", state="raised", severity="critical", reason="no step", suggestion="look"
+                alert="stuck",
+                subject="w1",
+                state="raised",
+                severity="critical",
+                reason="no step",
+                suggestion="look",
             ),
             "critical: stuck: no step (look)",
         ),
-        (Alert(alert="stuck", subject="w1", state="cleared", severity="critical", reason="x"), "resolved: stuck (w1)"),
-        (Alert(alert="job-failed", subject="j", state="raised", severity="critical", reason="x"), None),
+        (
+            Alert(alert="stuck", subject="w1", state="cleared", severity="critical", reason="x"),
+            "resolved: stuck (w1)",
+        ),
+        (
+            Alert(alert="job-failed", subject="j", state="raised", severity="critical", reason="x"),
+            None,
+        ),
         (Alert(alert="note", subject="j", state="raised", severity="info", reason="x"), None),
         (CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=1), None),
         (
-            CheckpointRestored(run="r", checkpoint="c1", step=40, worker="w1", generation=1, skipped=("c2: damaged",)),
+            CheckpointRestored(
+                run="r",
+                checkpoint="c1",
+                step=40,
+                worker="w1",
+                generation=1,
+                skipped=("c2: damaged",),
+            ),
             "restored from checkpoint c1 (step 40); skipped c2: damaged",
         ),
         (
@@ -305,60 +402,106 @@ def test_steps_lost_without_checkpoint_are_reported() -> None:
 @pytest.mark.parametrize(
     ("width", "expected"),
     [
-        (120, f"{'#' * 18}{'-' * 12} step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
+        (
+            120,
+            (
+                f"{'#' * 18}{'-' * 12} step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers  "
+                "1:20 left"
+            ),
+        ),
         (79, "######---- step 12/20  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
         (60, "step 12/20  loss 0.25  1,234 samples/s  2 workers  1:20 left"),
     ],
 )
 def test_progress_bar_adapts_to_the_terminal_width(width: int, expected: str) -> None:
     heartbeat = WorkerHeartbeat(
-        worker="w1", incarnation=1, generation=3, step=12, committed=12, loss=0.25, rate=1234.5, step_seconds=10.0
+        worker="w1",
+        incarnation=1,
+        generation=3,
+        step=12,
+        committed=12,
+        loss=0.25,
+        rate=1234.5,
+        step_seconds=10.0,
     )
-    running = apply_heartbeat(status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0)
+    running = apply_heartbeat(
+        status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0
+    )
     assert progress_bar(running, width, unicode=False) == expected
 
 
 @pytest.mark.parametrize("mode", ["ring", "restart"])
 def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: str) -> None:
     commits = [
-        CheckpointCommitted(checkpoint=f"r-{step}", step=step, path=f"/c/{step}", bytes=1, seconds=0.0, finite=step < 3)
+        CheckpointCommitted(
+            checkpoint=f"r-{step}",
+            step=step,
+            path=f"/c/{step}",
+            bytes=1,
+            seconds=0.0,
+            finite=step < 3,
+        )
         for step in range(1, 5)
     ]
     found = dataclasses.replace(status(*commits), mode=mode)
     text, _ = final_summary(RunSummary("stopped", "SIGINT", 1.0, found, Failures()))[-1]
-    assert text == "  the checkpoint of step 4 contains NaN or Inf; the last good checkpoint is at step 2: /c/2"
+    assert text == (
+        "  the checkpoint of step 4 contains NaN or Inf; the last good checkpoint is at step "
+        "2: /c/2"
+    )
     assert next_steps(found, "stopped") == []
 
 
 @pytest.mark.parametrize(
-    ("code", "fatal", "outcome"), [(143, "", "stopped"), (143, "error", "failed"), (1, "", "failed")]
+    ("code", "fatal", "outcome"),
+    [(143, "", "stopped"), (143, "error", "failed"), (1, "", "failed")],
 )
-def test_run_stays_resumable_when_a_second_signal_stops_the_agent(code: int, fatal: str, outcome: str) -> None:
-    """The launcher has received no signal. It also sends SIGTERM to the agent after a fatal error of its own."""
+def test_run_stays_resumable_when_a_second_signal_stops_the_agent(
+    code: int, fatal: str, outcome: str
+) -> None:
+    """The launcher has received no signal.
+
+    It also sends SIGTERM to the agent after a fatal error of its own.
+    """
     assert local_outcome(status(), failures(), node="n", code=code, fatal=fatal).outcome == outcome
 
 
 def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
     fatal = "agent keeps failing"
-    ending = RunSummary("failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal=fatal)
+    ending = RunSummary(
+        "failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal=fatal
+    )
     assert [text for text, _ in final_summary(ending)] == ["failed: j (1.0 s): agent keeps failing"]
 
 
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
-    finished = WorkerFinished(worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias")
+    finished = WorkerFinished(
+        worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias"
+    )
     found = failures(submitted(), exited("w2", -9), finished)
     end = local_outcome(status(), found, node="n", code=0)
-    assert (end.outcome, end.reason) == ("failed", "the final weights contain NaN, first in model.bias")
+    assert (end.outcome, end.reason) == (
+        "failed",
+        "the final weights contain NaN, first in model.bias",
+    )
     assert found.root is None
 
 
-@pytest.mark.parametrize(("error", "outcome"), [(None, "completed"), ("the grace period ended", "stopped")])
-def test_run_stopped_after_last_step_completes_only_when_saved(error: str | None, outcome: str) -> None:
+@pytest.mark.parametrize(
+    ("error", "outcome"), [(None, "completed"), ("the grace period ended", "stopped")]
+)
+def test_run_stopped_after_last_step_completes_only_when_saved(
+    error: str | None, outcome: str
+) -> None:
     ended = status(exited("w1", 0, expected=True))
     ended = dataclasses.replace(ended, terms=TERMS, stopping="a stop was requested")
     ended = dataclasses.replace(ended, committed=ended.steps)
-    finished = WorkerFinished(worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error)
-    assert local_outcome(ended, failures(submitted(), finished), node="n", code=0).outcome == outcome
+    finished = WorkerFinished(
+        worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error
+    )
+    assert (
+        local_outcome(ended, failures(submitted(), finished), node="n", code=0).outcome == outcome
+    )
 
 
 @pytest.mark.parametrize("outcome", ["failed", "completed"])
@@ -381,6 +524,8 @@ def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
 def test_launcher_completes_run_despite_exit_code_143_only_when_the_worker_was_drained(
     *, asked_to_leave: bool, outcome: str
 ) -> None:
-    terminated = msgspec.structs.replace(exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave)
+    terminated = msgspec.structs.replace(
+        exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave
+    )
     found = status(terminated, exited("w2", 0, expected=True))
     assert local_outcome(found, Failures(), node="n", code=0).outcome == outcome

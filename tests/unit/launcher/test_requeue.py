@@ -10,7 +10,14 @@ import pytest
 from reknit.config.home import ProcessId
 from reknit.config.torchrun_flags import Rendezvous
 from reknit.launcher.job_name import rendezvous_name
-from reknit.launcher.requeue import Claim, Invocation, choose_claim, describe_uncertainty, find_allocation, fingerprint
+from reknit.launcher.requeue import (
+    Claim,
+    Invocation,
+    choose_claim,
+    describe_uncertainty,
+    find_allocation,
+    fingerprint,
+)
 
 
 class SlurmJob:
@@ -21,13 +28,20 @@ class SlurmJob:
         self.running: set[ProcessId] = set()
         self.requeues = 0
 
-    def start(self, *, port: int | None = None, step: str | None = None, **env: str) -> tuple[int, bool]:
+    def start(
+        self, *, port: int | None = None, step: str | None = None, **env: str
+    ) -> tuple[int, bool]:
         host = f"node{self.requeues}"
         launcher = ProcessId(pid=len(self.claims), started=0)
         variables = fingerprint({"HOSTNAME": host, "SLURM_TASK_PID": str(launcher.pid), **env})
         endpoint = None if port is None else f"{host}:{port}"
         new = Invocation(
-            requeues=self.requeues, step=step, host=host, endpoint=endpoint, launcher=launcher, variables=variables
+            requeues=self.requeues,
+            step=step,
+            host=host,
+            endpoint=endpoint,
+            launcher=launcher,
+            variables=variables,
         )
         claim = choose_claim(new, self.claims, self.running)
         if claim not in self.claims:
@@ -60,7 +74,9 @@ def test_identical_commands_resume_their_own_jobs_in_any_order(order: tuple[str,
     assert job.start(SEED="4") == (4, False)
 
 
-@pytest.mark.parametrize("name", ["CUDA_VISIBLE_DEVICES", "MASTER_PORT", "--rdzv_id", "--rdzv_endpoint"])
+@pytest.mark.parametrize(
+    "name", ["CUDA_VISIBLE_DEVICES", "MASTER_PORT", "--rdzv_id", "--rdzv_endpoint"]
+)
 def test_sweep_resumes_with_other_devices_and_endpoints(name: str) -> None:
     job = SlurmJob()
     for places, resumes in (("01", False), ("10", True), ("23", True)):
@@ -109,7 +125,11 @@ def test_only_an_exact_repetition_of_an_interrupted_command_resumes_without_a_re
     job = SlurmJob()
     job.start()
     job.running.clear()
-    assert [job.start(SEED="2"), job.start(step="1"), job.start()] == [(2, False), (3, False), (1, True)]
+    assert [job.start(SEED="2"), job.start(step="1"), job.start()] == [
+        (2, False),
+        (3, False),
+        (1, True),
+    ]
     job.running.clear()
     job.claims[-1] = msgspec.structs.replace(job.claims[-1], has_ended=True)
     assert job.start() == (4, False)

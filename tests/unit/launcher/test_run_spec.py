@@ -26,9 +26,13 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    order = build_launch_spec(settings, interpreted, script, job_dir, secret="", key=None, meeting=None)
+    order = build_launch_spec(
+        settings, interpreted, script, job_dir, secret="", key=None, meeting=None
+    )
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
-    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", directory=job_dir)
+    program = agent_program(
+        order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", directory=job_dir
+    )
     for descriptor in program.pass_fds:
         os.close(descriptor)
     return order.spec, program
@@ -37,18 +41,30 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
 def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
     """Decoding validates the type of every field, which mypy cannot do for the copied ones."""
     spec, program = prepare(
-        tmp_path, slots=6, checkpoint_every_steps=7, predict_failures="act", threads=3, shared_memory=False
+        tmp_path,
+        slots=6,
+        checkpoint_every_steps=7,
+        predict_failures="act",
+        threads=3,
+        shared_memory=False,
     )
     assert msgspec.json.decode(msgspec.json.encode(spec), type=JobSubmitted) == spec
     assert (spec.slots, spec.checkpoint_every_steps, spec.predict_failures) == (6, 7, "act")
     agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
-    assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.shared_memory) == (6, 7, 3, False)
+    assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.shared_memory) == (
+        6,
+        7,
+        3,
+        False,
+    )
 
 
 def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:
     _, program = prepare(tmp_path)
     assert "hunter2" not in program.env[child_process_env.AGENT]
-    assert {"REKNIT_ALERT_WEBHOOK", "REKNIT_ALERT_COMMAND", "REKNIT_NATS_SYSTEM_PASSWORD"} <= set(program.unset)
+    assert {"REKNIT_ALERT_WEBHOOK", "REKNIT_ALERT_COMMAND", "REKNIT_NATS_SYSTEM_PASSWORD"} <= set(
+        program.unset
+    )
 
 
 def test_weights_are_still_verified_when_numerics_are_relaxed(tmp_path: Path) -> None:

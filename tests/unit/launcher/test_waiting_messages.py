@@ -13,7 +13,9 @@ def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
     assert message.should_print("2 more nodes", 100.0)
     assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2)
     assert not message.should_print("", 100.0 + REPEAT_INTERVAL / 2), "nothing is missing"
-    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2), "the message has not changed"
+    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2), (
+        "the message has not changed"
+    )
     assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2)
     assert not message.should_print("1 more node", 100.0 + REPEAT_INTERVAL)
     assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2 + REPEAT_INTERVAL)

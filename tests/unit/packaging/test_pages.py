@@ -10,7 +10,13 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-DIRECTORIES = ["tests", "bench", "infra", "examples", *(path.name for path in (ROOT / "src/reknit").iterdir())]
+DIRECTORIES = [
+    "tests",
+    "bench",
+    "infra",
+    "examples",
+    *(path.name for path in (ROOT / "src/reknit").iterdir()),
+]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -22,7 +28,9 @@ def test_source_files_named_in_docs_exist(page: Path) -> None:
         )
     )
     assert [
-        name for name in sorted(named) if not ((ROOT / name).exists() or (ROOT / "src/reknit" / name).exists())
+        name
+        for name in sorted(named)
+        if not ((ROOT / name).exists() or (ROOT / "src/reknit" / name).exists())
     ] == []
 
 

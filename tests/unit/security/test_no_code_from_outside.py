@@ -47,7 +47,10 @@ def test_object_disguised_as_tensor_is_rejected(tmp_path: Path) -> None:
     evil = MaliciousPickle(tmp_path)
     checkpoint.save({"w": torch.ones(1), "1": evil}, checkpoint_id=tmp_path, no_dist=True)
     metadata = pickle.loads((tmp_path / ".metadata").read_bytes())
-    metadata.state_dict_metadata[1], metadata.planner_data[1] = metadata.state_dict_metadata.pop("w"), ("w",)
+    metadata.state_dict_metadata[1], metadata.planner_data[1] = (
+        metadata.state_dict_metadata.pop("w"),
+        ("w",),
+    )
     (tmp_path / ".metadata").write_bytes(pickle.dumps(metadata))
     with pytest.raises(UsageError, match="failed to read weights"):
         read_weights(weight_files(str(tmp_path)))
@@ -56,11 +59,15 @@ def test_object_disguised_as_tensor_is_rejected(tmp_path: Path) -> None:
 
 def test_export_rejects_file_names_chosen_by_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="unexpected configuration file"):
-        export._write_hf_directory(tmp_path / "model", {"w": torch.ones(1)}, {"../escaped.pth": "import os"})
+        export._write_hf_directory(
+            tmp_path / "model", {"w": torch.ones(1)}, {"../escaped.pth": "import os"}
+        )
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize(("listed", "starts"), [("", False), ("other", False), ("other,mine", True)])
+@pytest.mark.parametrize(
+    ("listed", "starts"), [("", False), ("other", False), ("other,mine", True)]
+)
 def test_provider_serves_only_listed_jobs_when_secured(listed: str, starts: bool) -> None:
     provision = Provisioner(MonitorSettings(provider="local", provider_jobs=listed))
     assert provision.serves("mine", secured=True) == starts
@@ -71,7 +78,9 @@ def test_valid_distributed_checkpoint_is_read(tmp_path: Path) -> None:
     from torch.distributed import checkpoint
 
     checkpoint.save(
-        {"model": {"w": torch.ones(1, dtype=torch.bfloat16)}, "step": 3}, checkpoint_id=tmp_path, no_dist=True
+        {"model": {"w": torch.ones(1, dtype=torch.bfloat16)}, "step": 3},
+        checkpoint_id=tmp_path,
+        no_dist=True,
     )
     assert {"w": 1} in read_weights(weight_files(str(tmp_path))).values()
 
@@ -100,6 +109,8 @@ def test_symlinked_or_world_writable_temporary_directory_is_rejected(tmp_path: P
 
 def test_only_read_weights_unpickles() -> None:
     root = Path(__file__).parents[3]
-    loads = re.compile(r"(pickle|marshal)\.(loads?|Unpickler)|allow_pickle|torch\.load\((?!.*weights_only=True)")
+    loads = re.compile(
+        r"(pickle|marshal)\.(loads?|Unpickler)|allow_pickle|torch\.load\((?!.*weights_only=True)"
+    )
     files = [file for top in ("src", "services", "worker") for file in (root / top).rglob("*.py")]
     assert {file.name for file in files if loads.search(file.read_text())} == {"read_weights.py"}

@@ -16,9 +16,17 @@ from reknit._utils.msgpack_codec import pack, unpack
 from support.parsers import PARSERS, SEEDS
 
 EDGE_VALUES = [None, -1, 1 << 28, 1 << 62, float("inf"), "", "/etc/passwd", b"", [], {}]
-DEEP = [b"[" * 5000, b"\x91" * 5000, b'{"x":' * 5000, b"\x81\xa1x" * 5000, b"a=" + b"[" * 5000, b"9" * 5000]
+DEEP = [
+    b"[" * 5000,
+    b"\x91" * 5000,
+    b'{"x":' * 5000,
+    b"\x81\xa1x" * 5000,
+    b"a=" + b"[" * 5000,
+    b"9" * 5000,
+]
 REGRESSIONS: list[tuple[str, bytes]] = [
-    ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),  # This tensor would expose uninitialized memory.
+    # This tensor would expose uninitialized memory.
+    ("value", pack([["T", 0], [["float32", [1 << 20], b""]]])),
     ("value", pack([["l", ["T", 0], ["T", 0]], [["uint8", [1], b"a"]]])),
 ]
 """Regression inputs from earlier bugs that the other tests in this file do not generate."""
@@ -38,13 +46,18 @@ def each_part_replaced(value: object) -> Iterator[object]:
 @pytest.mark.slow
 def test_parser_handles_edge_values_and_deep_nesting(name: str) -> None:
     # Seeds must parse, except for parsers that need a live peer or a matching subject.
-    assert name.startswith(("tls", "hello", "records", "event")) or all(map(PARSERS[name], SEEDS[name]))
+    assert name.startswith(("tls", "hello", "records", "event")) or all(
+        map(PARSERS[name], SEEDS[name])
+    )
     inputs = [*SEEDS[name], *DEEP]
     for seed in SEEDS[name]:
         with contextlib.suppress(WireError):
             inputs += map(pack, each_part_replaced(unpack(seed)))
         with contextlib.suppress(ValueError):
-            inputs += (json.dumps(one, default=str).encode() for one in each_part_replaced(json.loads(seed)))
+            inputs += (
+                json.dumps(one, default=str).encode()
+                for one in each_part_replaced(json.loads(seed))
+            )
     tracemalloc.start()
     try:
         for data in inputs:
@@ -55,13 +68,23 @@ def test_parser_handles_edge_values_and_deep_nesting(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PARSERS)
-@settings(max_examples=40, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck))
+@settings(
+    max_examples=40,
+    deadline=None,
+    derandomize=True,
+    database=None,
+    suppress_health_check=list(HealthCheck),
+)
 @given(
     seed=st.integers(0, 99),
-    edits=st.lists(st.tuples(st.integers(0, 4095), st.integers(0, 3), st.binary(max_size=3)), max_size=3),
+    edits=st.lists(
+        st.tuples(st.integers(0, 4095), st.integers(0, 3), st.binary(max_size=3)), max_size=3
+    ),
 )
 @pytest.mark.slow
-def test_parser_handles_corrupted_bytes(name: str, seed: int, edits: list[tuple[int, int, bytes]]) -> None:
+def test_parser_handles_corrupted_bytes(
+    name: str, seed: int, edits: list[tuple[int, int, bytes]]
+) -> None:
     data = bytearray(SEEDS[name][seed % len(SEEDS[name])])
     for place, cut, new in edits:
         at = place % (len(data) + 1)
@@ -69,6 +92,8 @@ def test_parser_handles_corrupted_bytes(name: str, seed: int, edits: list[tuple[
     PARSERS[name](bytes(data))
 
 
-@pytest.mark.parametrize(("name", "data"), REGRESSIONS, ids=lambda value: value if isinstance(value, str) else "")
+@pytest.mark.parametrize(
+    ("name", "data"), REGRESSIONS, ids=lambda value: value if isinstance(value, str) else ""
+)
 def test_regression_inputs_are_rejected(name: str, data: bytes) -> None:
     assert not PARSERS[name](data)

@@ -37,7 +37,10 @@ def test_exporters_are_selected_from_environment(env: dict[str, str], names: lis
         {PROTOCOL: "grpc"},  # Tracing is not enabled.
         {ENDPOINT: "http://c:4317", "OTEL_SDK_DISABLED": "TRUE"},
         {ENDPOINT: "http://c:4317", "OTEL_TRACES_EXPORTER": "none"},
-        {ENDPOINT: "http://c:4317", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://c:4318/v1/traces"},
+        {
+            ENDPOINT: "http://c:4317",
+            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://c:4318/v1/traces",
+        },
     ],
 )
 def test_valid_configuration_gives_no_warning(env: dict[str, str]) -> None:
@@ -66,4 +69,6 @@ def test_grpc_with_extra_warns_only_on_http_port() -> None:
 
 
 def test_unsupported_protocol_warns() -> None:
-    assert "http/json is not supported" in configuration_warning({ENDPOINT: "http://c:4318", PROTOCOL: "http/json"})
+    assert "http/json is not supported" in configuration_warning(
+        {ENDPOINT: "http://c:4318", PROTOCOL: "http/json"}
+    )

@@ -9,18 +9,30 @@ from reknit.worker.process.preloading.record import TORCH, Import, ImportRecord
 TOKEN = {b"HF_TOKEN": b"secret"}
 RECORD = record.extend(
     ImportRecord(),
-    [Import("json"), Import("torch", shared=TORCH), Import("peft"), Import("trl", TOKEN), Import("trl.trainer", TOKEN)],
+    [
+        Import("json"),
+        Import("torch", shared=TORCH),
+        Import("peft"),
+        Import("trl", TOKEN),
+        Import("trl.trainer", TOKEN),
+    ],
 )
 
 
 def selected(
     recorded: ImportRecord = RECORD, packages: tuple[str, ...] = (), failed: tuple[str, ...] = ()
 ) -> list[str]:
-    return [one.module for one in record.standby_imports(recorded, shared=TORCH, packages=packages, failed=failed)]
+    return [
+        one.module
+        for one in record.standby_imports(recorded, shared=TORCH, packages=packages, failed=failed)
+    ]
 
 
 def test_later_attempt_only_adds_imports() -> None:
-    assert record.extend(RECORD, [Import("peft"), Import("wandb")]).imports == (*RECORD.imports, Import("wandb"))
+    assert record.extend(RECORD, [Import("peft"), Import("wandb")]).imports == (
+        *RECORD.imports,
+        Import("wandb"),
+    )
 
 
 def test_import_under_other_settings_replaces_the_rest_of_the_record() -> None:
@@ -51,7 +63,9 @@ def test_list_of_packages_replaces_the_selection_and_keeps_the_recorded_environm
 
 
 def test_only_other_packages_may_read_the_rank() -> None:
-    assert not record.may_read_rank([Import("json"), Import("torch.distributed.fsdp"), Import("reknit.worker")])
+    assert not record.may_read_rank(
+        [Import("json"), Import("torch.distributed.fsdp"), Import("reknit.worker")]
+    )
     assert record.may_read_rank([Import("lightning")])
 
 

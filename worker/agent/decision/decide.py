@@ -1,4 +1,7 @@
-"""The agent's reducer, `decide(state, input) -> Decision(state, actions)`. It reads no clock and performs no I/O."""
+"""The agent's reducer, `decide(state, input) -> Decision(state, actions)`.
+
+It reads no clock and performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,9 @@ from .state import (
 _SIGNAL_REASON = "requested by a signal"
 """The reason that is recorded when a node leaves the job because its agent received a signal."""
 _DUPLICATE_SIGNAL_SECONDS = 2.0
-"""Seconds during which a second stop signal is treated as a duplicate: Slurm and the launcher may both send one."""
+"""Seconds during which a second stop signal is treated as a duplicate: Slurm and the launcher may
+both send one.
+"""
 
 
 def decide(state: State, trigger: Input) -> Decision:
@@ -129,7 +134,9 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
         case Registered():
             decision = registration.on_registered(state, trigger)
         case StartupCompleted():
-            decision = Decision(replace(state, mode="running") if state.mode == "starting" else state)
+            decision = Decision(
+                replace(state, mode="running") if state.mode == "starting" else state
+            )
     return decision
 
 
@@ -161,7 +168,8 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
         case DrainRequested(target=target, reason=reason, replace=replaced):
             return _drain(state, target, reason, now, replaced=replaced)
         case JobScaled():
-            # Apply the next target even if it is unchanged, so that workers drained since then are replaced.
+            # Apply the next target even if it is unchanged, so that workers drained since then are
+            # replaced.
             return Decision(replace(state, target=membership.UNKNOWN_TARGET))
         case WorkerRegistered():
             return membership.on_registered(state, event)
@@ -172,18 +180,25 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
         case WorkerUnreachable(lost=True):
             return membership.on_declared_lost(state, event, now)
         case AgentLeft(node=state.node, lost=True) if state.training_mode != "ring":
-            return ranks.replace_idle_processes(state, now)  # The new processes show that the node has returned.
+            # The new processes show that the node has returned.
+            return ranks.replace_idle_processes(state, now)
         case JobRestartRequested(run=state.run) if state.training_mode != "ring":
-            return ranks.replace_idle_processes(state, now)  # They may have preloaded outdated packages.
+            # They may have preloaded outdated packages.
+            return ranks.replace_idle_processes(state, now)
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _on_worker_event(state, event)
-        case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (state.host, state.pid):
+        case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (
+            state.host,
+            state.pid,
+        ):
             why = f"another agent (pid {pid} on {host}) has taken the name {state.node}"
             return shutdown.leave_immediately(replace(state, root=why), now, why, 1)
     return Decision(state)
 
 
-def _on_worker_event(state: State, event: WorkerFailed | WorkerFinished | WorkerLeaving) -> Decision:
+def _on_worker_event(
+    state: State, event: WorkerFailed | WorkerFinished | WorkerLeaving
+) -> Decision:
     record = state.record(event.worker)
     if record is None or event.incarnation < record.incarnation:
         return Decision(state)
@@ -203,7 +218,11 @@ def _stop(state: State, request: JobStopRequested, now: float) -> Decision:
         state = replace(state, code=MISSING_NODES_EXIT_CODE)
     if request.at_once:
         return shutdown.leave_immediately(saving.discard(state), now, why, state.code)
-    return Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, now, why)
+    return (
+        Decision(state)
+        if state.mode in {"draining", "failing"}
+        else shutdown.leave(state, now, why)
+    )
 
 
 def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool) -> Decision:
@@ -235,9 +254,13 @@ def _on_signal(state: State, trigger: Signaled) -> Decision:
     name = signal.Signals(trigger.number).name
     if state.signals > 1:
         state = saving.discard(state)
-        return shutdown.leave_immediately(state, trigger.now, f"received {name} a second time", 128 + trigger.number)
+        return shutdown.leave_immediately(
+            state, trigger.now, f"received {name} a second time", 128 + trigger.number
+        )
     return (
-        Decision(state) if state.mode in {"draining", "failing"} else shutdown.leave(state, trigger.now, _SIGNAL_REASON)
+        Decision(state)
+        if state.mode in {"draining", "failing"}
+        else shutdown.leave(state, trigger.now, _SIGNAL_REASON)
     )
 
 
@@ -265,7 +288,9 @@ def _on_forked(state: State, trigger: Forked) -> Decision:
     if state.skip_grace:
         return shutdown.kill(state, record, trigger.now, state.why).onto(first)
     if state.mode != "running" or not record.wanted:
-        return shutdown.request_exit(state, record, trigger.now, state.grace, stop_reason or state.why).onto(first)
+        return shutdown.request_exit(
+            state, record, trigger.now, state.grace, stop_reason or state.why
+        ).onto(first)
     return Decision(state, first)
 
 
@@ -277,18 +302,32 @@ def _on_tick(state: State, trigger: Ticked) -> Decision:
             continue
         stall, notice = update_stall(record.stall, sample, trigger.now)
         if stall != record.stall:
-            decision = Decision(decision.state.with_record(replace(record, stall=stall)), decision.do)
+            decision = Decision(
+                decision.state.with_record(replace(record, stall=stall)), decision.do
+            )
         if notice is not None:
-            decision = decision.then(*_report_stuck(state.node, record, notice.state, notice.seconds, trigger.now))
+            decision = decision.then(
+                *_report_stuck(state.node, record, notice.state, notice.seconds, trigger.now)
+            )
     for rule in (membership.replace_evicted, shutdown.enforce_deadlines):
         decision = rule(decision.state, trigger.now).onto(decision.do)
     return shutdown.leave_if_stalled(decision.state, trigger).onto(decision.do)
 
 
-def _report_stuck(node: str, record: WorkerRecord, state: str, seconds: float, now: float) -> tuple[Action, ...]:
-    event = WorkerStuck(worker=record.worker, incarnation=record.incarnation, node=node, state=state, seconds=seconds)
+def _report_stuck(
+    node: str, record: WorkerRecord, state: str, seconds: float, now: float
+) -> tuple[Action, ...]:
+    event = WorkerStuck(
+        worker=record.worker,
+        incarnation=record.incarnation,
+        node=node,
+        state=state,
+        seconds=seconds,
+    )
     ident = f"stuck/{record.worker}/{record.incarnation}/{state[0]}/{int(now * 1000)}"
-    return Post(event, ident), Report(f"{record.worker} (pid {record.pid}): {state}, {seconds:.1f} s")
+    return Post(event, ident), Report(
+        f"{record.worker} (pid {record.pid}): {state}, {seconds:.1f} s"
+    )
 
 
 def _fork_due(state: State, now: float) -> Decision:
@@ -298,7 +337,20 @@ def _fork_due(state: State, now: float) -> Decision:
     for record in state.records:
         if record.phase == "waiting" and record.due <= now:
             device = lease_device(decision.state.records, record.worker)
-            forking = replace(record, phase="forking", device=device, respawn=False, why="", stall=type(record.stall)())
-            fork = Fork(record.worker, record.attempt, record.incarnation, device, low_priority=state.training)
+            forking = replace(
+                record,
+                phase="forking",
+                device=device,
+                respawn=False,
+                why="",
+                stall=type(record.stall)(),
+            )
+            fork = Fork(
+                record.worker,
+                record.attempt,
+                record.incarnation,
+                device,
+                low_priority=state.training,
+            )
             decision = Decision(decision.state.with_record(forking), (*decision.do, fork))
     return decision

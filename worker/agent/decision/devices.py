@@ -1,7 +1,7 @@
 """Decides which device index a new worker process leases.
 
-The agent does not know how many devices the node has, because it never imports torch. The worker maps its index to a
-device (see `worker/process/device_lease.py`).
+The agent does not know how many devices the node has, because it never imports torch. The worker
+maps its index to a device (see `worker/process/device_lease.py`).
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from .state import WorkerRecord
 def lease_device(records: Iterable[WorkerRecord], worker: str) -> int:
     """Return the device index for a new process of `worker`: the lowest one that no live process holds.
 
-    A successor shares the index of the running worker that it replaces. With one worker per device, a free index would
-    put the successor on another worker's device for the rest of the run, and leave the predecessor's device idle.
+    A successor shares the index of the running worker that it replaces. With one worker per device,
+    a free index would put the successor on another worker's device for the rest of the run, and
+    leave the predecessor's device idle.
     """
     living = [record for record in records if record.living]
     for record in living:

@@ -19,17 +19,22 @@ from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, St
 
 
 BACKOFF_RESET_SECONDS = 60.0
-"""Seconds that a worker must run before its earlier failures no longer count toward the restart backoff."""
+"""Seconds that a worker must run before its earlier failures no longer count toward the restart
+backoff.
+"""
 LONGEST_PAUSE = 30.0
 UNREGISTERED_LIMIT = 5
-"""Number of consecutive failures after which a worker that fails before registering is no longer restarted."""
+"""Number of consecutive failures after which a worker that fails before registering is no longer
+restarted.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RestartDecision:
     """Whether and when to restart a worker that has exited."""
 
-    # `respawn`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart would fail again.
+    # `respawn`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart
+    # would fail again.
     verdict: Literal["again", "done", "given_up"]
     pause: float  # Seconds to wait before the restart.
     failures: int  # Consecutive failures, including this one; 0 after a normal exit.
@@ -42,32 +47,45 @@ def backoff_seconds(failures: int) -> float:
 
 
 def after_exit(
-    code: int, *, registered: bool, ever_registered: bool, failures: int, seconds_alive: float, paused: bool = False
+    code: int,
+    *,
+    registered: bool,
+    ever_registered: bool,
+    failures: int,
+    seconds_alive: float,
+    paused: bool = False,
 ) -> RestartDecision:
     """Decide whether and when to restart a worker process that exited unexpectedly.
 
-    `code` is the exit status, or the negated signal number. `registered` refers to this process, and `ever_registered`
-    to any process with the same worker ID. `paused` means that no worker of the job is training.
+    `code` is the exit status, or the negated signal number. `registered` refers to this process,
+    and `ever_registered` to any process with the same worker ID. `paused` means that no worker of
+    the job is training.
     """
     if code == 0:
         return RestartDecision("done", 0.0, 0, "its script exited")
     count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
     is_script_error = code > 0 and code not in EXTERNAL_EXIT_CODES
     if is_script_error and not ever_registered:
-        return RestartDecision("given_up", 0.0, count, "not restarting it, because it failed before joining the job")
-    may_be_outage = is_script_error and paused  # The membership service decides for how long the job retries.
+        return RestartDecision(
+            "given_up", 0.0, count, "not restarting it, because it failed before joining the job"
+        )
+    # The membership service decides for how long the job retries.
+    may_be_outage = is_script_error and paused
     if not registered and count >= UNREGISTERED_LIMIT and not may_be_outage:
         return RestartDecision(
             "given_up",
             0.0,
             count,
-            f"not restarting it after {count} consecutive failures, the last before joining the job",
+            f"not restarting it after {count} consecutive failures, the last before joining the "
+            "job",
         )
     pause = backoff_seconds(count)
     # SIGKILL is rarely the worker's fault, so its uptime counts toward the backoff.
     if code == -signal.SIGKILL and registered:
         pause = round(max(0.0, pause - seconds_alive), 1)
-    return RestartDecision("again", pause, count, "restarting" + (f" in {pause:g} s" if pause else ""))
+    return RestartDecision(
+        "again", pause, count, "restarting" + (f" in {pause:g} s" if pause else "")
+    )
 
 
 # ---------------------------------------------------------------------------------------------------------------- Exits
@@ -76,7 +94,11 @@ def after_exit(
 def on_dying(state: State, trigger: Dying) -> Decision:
     """Publish that a worker process is terminating, before its exit status is available."""
     record = state.record(trigger.worker)
-    if record is None or record.phase not in {"alive", "ending", "killed"} or record.pid != trigger.pid:
+    if (
+        record is None
+        or record.phase not in {"alive", "ending", "killed"}
+        or record.pid != trigger.pid
+    ):
         return Decision(state)
     if _is_done(record) or state.mode in {"finishing", "failing"}:
         return Decision(state)
@@ -144,7 +166,11 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
     if state.mode != "running" or not record.wanted:
         return Decision(state.with_record(replace(record, phase="empty")), (message,))
     after = after_exit(
-        -1, registered=False, ever_registered=record.ever_registered, failures=record.failures, seconds_alive=0.0
+        -1,
+        registered=False,
+        ever_registered=record.ever_registered,
+        failures=record.failures,
+        seconds_alive=0.0,
     )
     if after.verdict == "given_up":
         root = state.root or f"failed to start {record.worker}: {trigger.error}"
@@ -154,7 +180,9 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
             (message, Report(f"giving up on {record.worker}: {after.reason}")),
         )
     # Always wait, because whatever prevented the fork is probably still in effect.
-    record = replace(record, phase="waiting", due=trigger.now + max(0.5, after.pause), failures=after.failures)
+    record = replace(
+        record, phase="waiting", due=trigger.now + max(0.5, after.pause), failures=after.failures
+    )
     return Decision(state.with_record(record), (message,))
 
 
@@ -170,7 +198,9 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
         trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short
     )
     if trigger.orphaned:
-        description = "died because the forkserver, the parent process of this node's workers, was killed"
+        description = (
+            "died because the forkserver, the parent process of this node's workers, was killed"
+        )
     alive = f"(alive for {trigger.now - record.forked_at:.1f} s)"
     bad = trigger.code != 0 and not record.why and not record.leaving
     root = (
@@ -179,9 +209,12 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
         + (f", see {trigger.log}" if trigger.log else "")
     )
     if record.successor and state.mode == "running" and not expected:
-        gone = replace(_reset_record(record), phase="empty", wanted=False, successor="", result="ok")
+        gone = replace(
+            _reset_record(record), phase="empty", wanted=False, successor="", result="ok"
+        )
         return Decision(
-            state.with_record(gone), (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),)
+            state.with_record(gone),
+            (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),),
         )
     if record.respawn and state.mode == "running" and record.wanted:
         killed_by = f"{record.worker} was killed by its agent ({record.why})"
@@ -195,11 +228,17 @@ def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -
         if bad and state.mode != "failing":
             decision = Decision(
                 replace(decision.state, root=decision.state.root or root, code=1),
-                (*decision.do, Report(f"{record.worker} {description} {alive} after its last step")),
+                (
+                    *decision.do,
+                    Report(f"{record.worker} {description} {alive} after its last step"),
+                ),
             )
         return decision
     return _restart(
-        state, record, trigger, f"{record.worker} {description} {alive}" + (f": {record.error}" if record.error else "")
+        state,
+        record,
+        trigger,
+        f"{record.worker} {description} {alive}" + (f": {record.error}" if record.error else ""),
     )
 
 
@@ -216,11 +255,16 @@ def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> 
     )
     message = Report(f"{what}; {after.reason}")
     if after.verdict == "again":
-        record = replace(record, phase="waiting", due=trigger.now + after.pause, failures=after.failures)
+        record = replace(
+            record, phase="waiting", due=trigger.now + after.pause, failures=after.failures
+        )
         return Decision(state.with_record(_reset_record(record)), (message,))
     if after.verdict == "done":
         return Decision(
-            state.with_record(replace(_reset_record(record), phase="empty", result="ok", failures=0)), (message,)
+            state.with_record(
+                replace(_reset_record(record), phase="empty", result="ok", failures=0)
+            ),
+            (message,),
         )
     root = state.root or what + (f", see {trigger.log}" if trigger.log else "")
     record = replace(_reset_record(record), phase="empty", result="failed", failures=after.failures)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 STUCK_AFTER = 0.5
-"""Seconds that a process must stay stopped, traced or uninterruptible before it is reported as stuck."""
+"""Seconds that a process must stay stopped, traced or uninterruptible before it is reported as
+stuck.
+"""
 MAX_SAMPLE_GAP = 2.0  # Seconds. After a longer gap, the agent itself was probably suspended.
 MEANING = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
 
@@ -26,7 +28,8 @@ class StallState:
     since: float | None = None  # When the process was first seen not running; None while it runs.
     reported: bool = False  # Whether the process has been reported as stuck.
     sampled_at: float = 0.0
-    suspended_seconds: float = 0.0  # The time for which the agent has seen the process stopped by a signal.
+    # The time for which the agent has seen the process stopped by a signal.
+    suspended_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +40,19 @@ class StuckReport:
     seconds: float
 
 
-def update_stall(before: StallState, sample: ProcessSample, now: float) -> tuple[StallState, StuckReport | None]:
+def update_stall(
+    before: StallState, sample: ProcessSample, now: float
+) -> tuple[StallState, StuckReport | None]:
     """Update the stall state of a process with a new sample of its scheduling state.
 
     Returns the new stall state, and a report if the process has just become stuck or resumed.
     """
     if not _is_stalled(before.sample, sample):
-        # A single sample in state D only counts if the next sample shows that the process did not run in between.
-        fresh = StallState(sample, now, sampled_at=now) if sample.letter in MEANING else StallState()
+        # A single sample in state D only counts if the next sample shows that the process did not
+        # run in between.
+        fresh = (
+            StallState(sample, now, sampled_at=now) if sample.letter in MEANING else StallState()
+        )
         if before.reported and before.since is not None:
             return fresh, StuckReport("R running", now - before.since)
         return fresh, None
@@ -54,7 +62,9 @@ def update_stall(before: StallState, sample: ProcessSample, now: float) -> tuple
         suspended = before.suspended_seconds + min(now - before.sampled_at, MAX_SAMPLE_GAP)
     stall = StallState(sample, since, before.reported, now, suspended)
     if not before.reported and now - since > STUCK_AFTER:
-        return replace(stall, reported=True), StuckReport(f"{sample.letter} {MEANING[sample.letter]}", now - since)
+        return replace(stall, reported=True), StuckReport(
+            f"{sample.letter} {MEANING[sample.letter]}", now - since
+        )
     return stall, None
 
 

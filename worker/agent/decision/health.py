@@ -1,8 +1,9 @@
 """Decides when the agent runs the command of ``--health-check``, and what follows from the result.
 
-The check runs when the node starts, after the node has caused a failure, and periodically for as long as it fails. It
-starts only when the node has idle processes, which means that all previous ranks have released their devices. The
-membership service assigns no ranks to the node in the meantime; see ``services/membership/restart/health.py``.
+The check runs when the node starts, after the node has caused a failure, and periodically for as
+long as it fails. It starts only when the node has idle processes, which means that all previous
+ranks have released their devices. The membership service assigns no ranks to the node in the
+meantime; see ``services/membership/restart/health.py``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ def note_event(state: State, event: Event) -> State:
     elif isinstance(event, WorkerFailed) and event.rank >= 0 and _is_suspected(state, event):
         health = replace(health, required=health.latest_attempt)
     elif isinstance(event, NumericalFaultReported) and _may_have_caused(state, event):
-        health = replace(health, required=max(health.required, min(event.generation, health.latest_attempt)))
+        health = replace(
+            health, required=max(health.required, min(event.generation, health.latest_attempt))
+        )
     return replace(state, health=health)
 
 
@@ -39,7 +42,11 @@ def _is_suspected(state: State, failure: WorkerFailed) -> bool:
 
 
 def _may_have_caused(state: State, report: NumericalFaultReported) -> bool:
-    return report.run == state.run and not state.saving.is_spare and report.requires_health_check(state.node)
+    return (
+        report.run == state.run
+        and not state.saving.is_spare
+        and report.requires_health_check(state.node)
+    )
 
 
 def reconcile(state: State, now: float) -> Decision:
@@ -50,8 +57,12 @@ def reconcile(state: State, now: float) -> Decision:
     is_due = health.passed < health.required if health.retry_at is None else now >= health.retry_at
     if not is_due or not ranks.idle_members(state):
         return Decision(state)
-    decision = Decision(replace(state, health=replace(health, running=health.latest_attempt)), (CheckHealth(),))
-    return decision.then(Report("running the health check")) if health.retry_at is None else decision
+    decision = Decision(
+        replace(state, health=replace(health, running=health.latest_attempt)), (CheckHealth(),)
+    )
+    return (
+        decision.then(Report("running the health check")) if health.retry_at is None else decision
+    )
 
 
 def on_checked(state: State, checked: HealthChecked) -> Decision:
@@ -59,12 +70,15 @@ def on_checked(state: State, checked: HealthChecked) -> Decision:
     health = state.health
     if health is None or health.running is None:
         return Decision(state)
-    # The ranks of a failing run may be saving its snapshot, in which case `announced` still describes them.
+    # The ranks of a failing run may be saving its snapshot, in which case `announced` still
+    # describes them.
     state = state if state.attempt else replace(state, announced=())
     if not checked.error:
         health = replace(health, passed=health.running, running=None, retry_at=None)
         return Decision(replace(state, health=health), (Report("the health check passed"),))
-    event = NodeUnhealthy(node=state.node, run=state.run, error=checked.error, output=checked.output)
+    event = NodeUnhealthy(
+        node=state.node, run=state.run, error=checked.error, output=checked.output
+    )
     decision = Decision(
         replace(state, health=replace(health, running=None, retry_at=checked.now + RETRY_SECONDS)),
         (Post(event, f"unhealthy/{state.node}/{state.joined}/{checked.now}"),),
@@ -72,7 +86,7 @@ def on_checked(state: State, checked: HealthChecked) -> Decision:
     if health.retry_at is not None:
         return decision
     message = (
-        f"{state.node} is quarantined, because its health check {checked.error}; the check is repeated every "
-        f"{RETRY_SECONDS:g} s until it passes\n{checked.output}"
+        f"{state.node} is quarantined, because its health check {checked.error}; the check is "
+        f"repeated every {RETRY_SECONDS:g} s until it passes\n{checked.output}"
     )
     return decision.then(Report(message.rstrip()))

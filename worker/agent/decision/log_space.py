@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 
 MIN_FREE_BYTES = 32 << 20  # The copies leave this much space to the event log and to the script.
-RECOVERY_SECONDS = 30.0  # Deleting the copies frees space immediately, which does not mean that the cause is gone.
+# Deleting the copies frees space immediately, which does not mean that the cause is gone.
+RECOVERY_SECONDS = 30.0
 UNRESPONSIVE_SECONDS = 10.0
 
 
@@ -33,9 +34,18 @@ def after_successful_probe(fault: Fault | None, now: float) -> Fault | None:
 def describe(directory: str, fault: Fault | None, blocked_seconds: float) -> str | None:
     """Return what is wrong with the state directory, or None if it works."""
     if blocked_seconds >= UNRESPONSIVE_SECONDS:
-        return f"the state directory is not responding, so the copies of the output in {directory} may be incomplete"
+        return (
+            f"the state directory is not responding, so the copies of the output in {directory} "
+            "may be incomplete"
+        )
     if fault is None:
         return None
     if fault.is_full:
-        return f"the state directory is full ({fault.cause}), so the copies of the output in {directory} are dropped"
-    return f"the state directory is failing ({fault.cause}), so the copies of the output in {directory} are incomplete"
+        return (
+            f"the state directory is full ({fault.cause}), so the copies of the output in "
+            f"{directory} are dropped"
+        )
+    return (
+        f"the state directory is failing ({fault.cause}), so the copies of the output in "
+        f"{directory} are incomplete"
+    )

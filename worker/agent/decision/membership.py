@@ -1,6 +1,7 @@
 """The agent's handling of events from the membership service.
 
-These events admit, evict, reject or replace the node's workers, change their number, or quarantine the node.
+These events admit, evict, reject or replace the node's workers, change their number, or quarantine
+the node.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from .state import Decision, Report, State, Watch, WorkerRecord, add_worker
 
 
 UNKNOWN_TARGET = -1
-"""Placeholder for an unknown target worker count. It differs from all valid counts, so the next target is applied."""
+"""Placeholder for an unknown target worker count.
+
+It differs from all valid counts, so the next target is applied.
+"""
 
 
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
@@ -49,7 +53,9 @@ def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
     target = event.targets.get(state.node)
     if event.run != state.run or target is None or target == state.target:
         return Decision(state)
-    return _scale_to_target(replace(state, target=target, target_reason=event.reason), target, event.spares, now)
+    return _scale_to_target(
+        replace(state, target=target, target_reason=event.reason), target, event.spares, now
+    )
 
 
 def on_registered(state: State, event: WorkerRegistered) -> Decision:
@@ -58,7 +64,8 @@ def on_registered(state: State, event: WorkerRegistered) -> Decision:
     if record is None or event.node != state.node or event.pid != record.pid or not record.living:
         return Decision(state)
     record = replace(record, registered=True, ever_registered=True)
-    if event.incarnation > record.incarnation:  # A registration that is repeated after a log loss is not a rejoin.
+    # A registration that is repeated after a log loss is not a rejoin.
+    if event.incarnation > record.incarnation:
         record = replace(record, member=False, evicted_at=None, incarnation=event.incarnation)
     return Decision(state.with_record(record), (Watch(record.worker),))
 
@@ -78,7 +85,9 @@ def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
         message = Report(f"{state.node} was rejected by the job: {event.reason}")
         if not event.final:
             return Decision(state, (message,))
-        state = replace(state, mode="draining", why=f"rejected: {event.reason}", code=1, root=message.text)
+        state = replace(
+            state, mode="draining", why=f"rejected: {event.reason}", code=1, root=message.text
+        )
         return request_exit_all(state, now, state.grace, "rejected by the job").onto((message,))
     refused = state.record(event.worker)
     if refused is None or not refused.living or event.incarnation < refused.incarnation:
@@ -89,7 +98,9 @@ def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
     # The script also receives the rejection and exits with that error, so only set a deadline.
     record = replace(refused, refused=event.reason, evicted_at=None)
     if record.phase == "alive":
-        record = replace(record, phase="ending", deadline=now + state.grace, why="rejected by the job")
+        record = replace(
+            record, phase="ending", deadline=now + state.grace, why="rejected by the job"
+        )
     return Decision(replace(state.with_record(record), root=state.root or message.text), (message,))
 
 
@@ -98,14 +109,20 @@ def on_declared_lost(state: State, event: WorkerUnreachable, now: float) -> Deci
     record = state.record(event.worker)
     if record is None or record.phase != "alive" or event.incarnation < record.incarnation:
         return Decision(state)
-    return kill(state, record, now, "it was declared lost while this node was unreachable", respawn=True)
+    return kill(
+        state, record, now, "it was declared lost while this node was unreachable", respawn=True
+    )
 
 
 def replace_evicted(state: State, now: float) -> Decision:
     """Replace evicted workers that have not rejoined within the eviction grace period."""
     decision = Decision(state)
     for record in state.records:
-        if record.phase == "alive" and record.evicted_at is not None and now - record.evicted_at > state.evict_grace:
+        if (
+            record.phase == "alive"
+            and record.evicted_at is not None
+            and now - record.evicted_at > state.evict_grace
+        ):
             why = f"it was evicted and did not rejoin within {state.evict_grace:g} s"
             decision = kill(decision.state, record, now, why, respawn=True).onto(decision.do)
     return decision
@@ -117,10 +134,12 @@ def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: fl
         return Decision(state.with_record(record))
     state = state.with_record(replace(record, evicted_at=now))
     if record.error or record.dying:
-        return Decision(state)  # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
+        # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
+        return Decision(state)
     message = Report(
-        f"{record.worker} was evicted in generation {world.generation} ({world.reason or 'no reason given'}); if "
-        f"it is still running, it has {state.evict_grace:g} s to rejoin"
+        f"{record.worker} was evicted in generation {world.generation} "
+        f"({world.reason or 'no reason given'}); if it is still running, it has "
+        f"{state.evict_grace:g} s to rejoin"
     )
     return Decision(state, (message,))
 
@@ -131,18 +150,25 @@ def _scale_to_target(state: State, target: int, spares: int, now: float) -> Deci
     for record in _select_for_removal(kept, len(kept) - target, spares):
         unwanted = replace(record, wanted=False)
         stopping = request_exit(
-            decision.state.with_record(unwanted), unwanted, now, state.grace, "the job was scaled down"
+            decision.state.with_record(unwanted),
+            unwanted,
+            now,
+            state.grace,
+            "the job was scaled down",
         )
         decision = stopping.onto(decision.do)
     for _ in range(target - len(kept)):
         decision = Decision(add_worker(decision.state, now)[0], decision.do)
-    return decision.then(Report(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})"))
+    return decision.then(
+        Report(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
+    )
 
 
 def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:
     """Choose the workers to remove in a scale-down.
 
-    The order of removal is: joining workers, surplus spare workers, active workers, and the remaining spare workers.
+    The order of removal is: joining workers, surplus spare workers, active workers, and the
+    remaining spare workers.
     """
     spare_workers = [p for p in kept if p.member and p.spare]
     stay = spare_workers[:spares]
@@ -157,9 +183,9 @@ def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> l
 
 
 # ------------------------------------------------------------------------------------------------ Proactive replacement
-# The successor syncs like any joining worker, and waits as a spare if the job is at its maximum size. Once the
-# successor is a member, the old worker is asked to leave at a step boundary. If the successor fails to join, the old
-# worker stays.
+# The successor syncs like any joining worker, and waits as a spare if the job is at its maximum
+# size. Once the successor is a member, the old worker is asked to leave at a step boundary. If the
+# successor fails to join, the old worker stays.
 
 
 def start_replacement(state: State, record: WorkerRecord, now: float, why: str) -> Decision:
@@ -172,14 +198,19 @@ def start_replacement(state: State, record: WorkerRecord, now: float, why: str) 
 
 
 def advance_replacements(state: State, now: float) -> Decision:
-    """Gracefully stop each worker whose replacement has joined the job. If the replacement failed, keep the worker."""
+    """Gracefully stop each worker whose replacement has joined the job.
+
+    If the replacement failed, keep the worker.
+    """
     decision = Decision(state)
     for record in state.records:
         if not record.successor or record.phase != "alive" or state.mode != "running":
             continue
         successor = state.record(record.successor)
         if successor is None or not successor.busy:
-            message = Report(f"keeping {record.worker}: its replacement {record.successor} failed to join")
+            message = Report(
+                f"keeping {record.worker}: its replacement {record.successor} failed to join"
+            )
             after = decision.state.with_record(replace(record, successor=""))
             if successor is not None:
                 after = after.with_record(replace(successor, wanted=False, result=""))
@@ -192,15 +223,17 @@ def advance_replacements(state: State, now: float) -> Decision:
 
 
 # ----------------------------------------------------------------------------------------------------------- Quarantine
-# Running workers are not affected. If training has not started or is paused, the agent still starts workers, because
-# the run may need this node to continue, and the membership service then admits it.
+# Running workers are not affected. If training has not started or is paused, the agent still starts
+# workers, because the run may need this node to continue, and the membership service then admits
+# it.
 
 
 def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: float) -> Decision:
     """Stop starting workers while the membership service quarantines this node for repeated failures.
 
-    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an unstable connection
-    (cause `flapping`) is ignored, because the node's workers are healthy and can sync state in the meantime.
+    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an
+    unstable connection (cause `flapping`) is ignored, because the node's workers are healthy and
+    can sync state in the meantime.
     """
     if event.node != state.node or event.run != state.run or event.cause != "failing":
         return Decision(state)
@@ -209,7 +242,8 @@ def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: floa
     if left <= 0.0:
         return Decision(state)
     message = Report(
-        f"{state.node} is quarantined for {left:.0f} s ({event.reason}); no workers start on it until then"
+        f"{state.node} is quarantined for {left:.0f} s ({event.reason}); no workers start on it "
+        "until then"
     )
     return Decision(replace(state, quarantined_until=now + left), (message,))
 

@@ -1,8 +1,8 @@
 """The agent's decisions about starting and stopping ranks in restart mode.
 
-The agent keeps one idle process per local rank, publishes ``node.ready``, and starts the processes when the membership
-service assigns their ranks. When an attempt (one launch of all ranks) ends, the agent stops all of its ranks and forks
-new idle processes.
+The agent keeps one idle process per local rank, publishes ``node.ready``, and starts the processes
+when the membership service assigns their ranks. When an attempt (one launch of all ranks) ends, the
+agent stops all of its ranks and forks new idle processes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,17 @@ from reknit.events import (
 from reknit.job.status.exit_status import signal_name
 
 from . import shutdown
-from .state import Blocked, Connecting, Decision, Exited, Post, RestartRequested, StartRanks, State, WorkerRecord
+from .state import (
+    Blocked,
+    Connecting,
+    Decision,
+    Exited,
+    Post,
+    RestartRequested,
+    StartRanks,
+    State,
+    WorkerRecord,
+)
 
 _RESTART = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
@@ -37,7 +47,9 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
         return Decision(state)
     state = replace(state, others_run=world.status == "running")
     if state.attempt:
-        return _stop_attempt(replace(state, attempt_failed=state.attempt_failed or not world.planned), now)
+        return _stop_attempt(
+            replace(state, attempt_failed=state.attempt_failed or not world.planned), now
+        )
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
     if not ranks or tuple(ranks) != state.announced or state.announced != idle_members(state):
         return Decision(state)
@@ -57,17 +69,24 @@ def on_connecting(state: State, connecting: Connecting) -> Decision:
     if record is None or record.phase != "alive" or not state.untrusted:
         return Decision(state)
     error = (
-        "this cluster is secured, but the connections of torch.distributed are not authenticated or encrypted; "
-        "pass --trust-network on all nodes to allow them between hosts"
+        "this cluster is secured, but the connections of torch.distributed are not authenticated "
+        "or encrypted; pass --trust-network on all nodes to allow them between hosts"
     )
-    record = replace(record, rank_error=RankError(summary=error, traceback="", origin="", fatal=True))
+    record = replace(
+        record, rank_error=RankError(summary=error, traceback="", origin="", fatal=True)
+    )
     return _kill_failed(state, record, connecting.now)
 
 
 def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
     """Kill a rank that the membership service has reported as hung, since it is unlikely to react to SIGTERM."""
     record = state.record(failure.worker)
-    if failure.unattributed or record is None or record.incarnation != failure.incarnation or not record.living:
+    if (
+        failure.unattributed
+        or record is None
+        or record.incarnation != failure.incarnation
+        or not record.living
+    ):
         return Decision(state)
     return shutdown.kill(state, record, now, "it hangs")
 
@@ -93,19 +112,26 @@ def on_preloaded(state: State, now: float) -> Decision:
 
 
 def on_exit(state: State, exited: Exited) -> Decision:
-    """Publish the exit of a rank or of an idle process. If a rank failed, stop the other ranks of this node."""
+    """Publish the exit of a rank or of an idle process.
+
+    If a rank failed, stop the other ranks of this node.
+    """
     record = state.record(exited.worker)
     if record is None or not record.living or record.pid != exited.pid:
         return Decision(state)
     error = exited.error
     if record.rank_error is not None:
-        error = msgspec.structs.replace(record.rank_error, traceback="" if record.rank_error.fatal else exited.stack)
+        error = msgspec.structs.replace(
+            record.rank_error, traceback="" if record.rank_error.fatal else exited.stack
+        )
     requested = bool(record.why) and record.rank_error is None
     if exited.code == 0:
-        # The exit remains expected, so the other ranks finish the script before this error fails the job.
+        # The exit remains expected, so the other ranks finish the script before this error fails
+        # the job.
         error = None if requested else _unsaved_result_error(exited)
     is_expected = requested or exited.code == 0
-    # NCCL's watchdog may abort a rank that is already being stopped, and reports its timeout only on stderr.
+    # NCCL's watchdog may abort a rank that is already being stopped, and reports its timeout only
+    # on stderr.
     needs_output = error is None and (not is_expected or exited.code == -signal.SIGABRT)
     event = WorkerExited(
         worker=record.worker,
@@ -128,13 +154,27 @@ def on_exit(state: State, exited: Exited) -> Decision:
         stall=exited.stall,
     )
     post = Post(event, f"exited/{record.worker}/{record.incarnation}")
-    vacant = WorkerRecord(record.worker, "empty", record.wanted, attempt=record.attempt, incarnation=record.incarnation)
+    vacant = WorkerRecord(
+        record.worker,
+        "empty",
+        record.wanted,
+        attempt=record.attempt,
+        incarnation=record.incarnation,
+    )
     if record.rank < 0:  # Nothing else has to stop.
         if record.wanted and state.mode == "running":
-            vacant = replace(vacant, phase="waiting", due=exited.now + (0.0 if requested else _RESPAWN_PAUSE))
+            vacant = replace(
+                vacant, phase="waiting", due=exited.now + (0.0 if requested else _RESPAWN_PAUSE)
+            )
         return Decision(state.with_record(vacant), (post,))
-    state = replace(state.with_record(vacant), attempt_failed=state.attempt_failed or not event.expected)
-    return Decision(state, (post,)) if event.expected else _stop_attempt(state, exited.now).onto((post,))
+    state = replace(
+        state.with_record(vacant), attempt_failed=state.attempt_failed or not event.expected
+    )
+    return (
+        Decision(state, (post,))
+        if event.expected
+        else _stop_attempt(state, exited.now).onto((post,))
+    )
 
 
 def _unsaved_result_error(exited: Exited) -> RankError | None:
@@ -145,7 +185,10 @@ def _unsaved_result_error(exited: Exited) -> RankError | None:
 
 
 def reconcile(state: State, now: float) -> Decision:
-    """Reconcile this node's rank processes with the desired number of ranks. Called after every reducer input."""
+    """Reconcile this node's rank processes with the desired number of ranks.
+
+    Called after every reducer input.
+    """
     if state.training_mode == "ring":
         return Decision(state)
     if state.attempt:
@@ -153,7 +196,8 @@ def reconcile(state: State, now: float) -> Decision:
     if state.mode != "running":
         return Decision(state)
     if any(record.result == "failed" for record in state.records):
-        # Either no process could be forked, or a rank survived SIGKILL and may still hold its device.
+        # Either no process could be forked, or a rank survived SIGKILL and may still hold its
+        # device.
         return shutdown.leave_immediately(state, now, state.root or "a rank could not be killed", 1)
     members = idle_members(state)
     is_unhealthy = state.health is not None and state.health.retry_at is not None
@@ -168,7 +212,9 @@ def reconcile(state: State, now: float) -> Decision:
         checked=None if state.health is None else state.health.passed,
     )
     state = replace(state, announced=members, announcements=state.announcements + 1)
-    return Decision(state, (Post(ready, f"ready/{state.node}/{state.joined}/{state.announcements}"),))
+    return Decision(
+        state, (Post(ready, f"ready/{state.node}/{state.joined}/{state.announcements}"),)
+    )
 
 
 def _supervise(state: State, now: float) -> Decision:
@@ -176,7 +222,12 @@ def _supervise(state: State, now: float) -> Decision:
         if any(record.living and record.rank >= 0 for record in state.records):
             return Decision(state)
         for record in state.records:
-            if record.wanted and record.phase == "empty" and not record.result and state.mode == "running":
+            if (
+                record.wanted
+                and record.phase == "empty"
+                and not record.result
+                and state.mode == "running"
+            ):
                 state = state.with_record(replace(record, phase="waiting", due=now))
         return reconcile(replace(state, attempt=0, announced=()), now)
     if state.mode == "draining":
@@ -185,13 +236,19 @@ def _supervise(state: State, now: float) -> Decision:
     if state.mode == "running" and wanted != [member.worker for member in state.announced]:
         has_new_target = len(wanted) == state.target and len(wanted) != len(state.announced)
         reason = state.target_reason if has_new_target else None
-        return restart(state, now, reason or f"the number of ranks on node {state.node} changed to {len(wanted)}")
+        return restart(
+            state,
+            now,
+            reason or f"the number of ranks on node {state.node} changed to {len(wanted)}",
+        )
     for record in state.records:
         is_running = record.phase == "alive" and record.rank >= 0
         if is_running and record.stall.suspended_seconds >= state.unresponsive_timeout:
             summary = f"the process was stopped by a signal for {state.unresponsive_timeout:g} s"
             return _kill_failed(
-                state, replace(record, rank_error=RankError(summary=summary, traceback="", origin="")), now
+                state,
+                replace(record, rank_error=RankError(summary=summary, traceback="", origin="")),
+                now,
             )
     return Decision(state)
 
@@ -210,12 +267,15 @@ def restart(state: State, now: float, reason: str) -> Decision:
 
 
 def _stop_attempt(state: State, now: float) -> Decision:
-    # Ranks that are already stopping keep their deadline, because they may be saving for a planned stop.
+    # Ranks that are already stopping keep their deadline, because they may be saving for a planned
+    # stop.
     grace = min(state.grace, state.failure_grace) if state.attempt_failed else state.grace
     decision = Decision(replace(state, stopping=True))
     for record in state.records:
         if record.phase == "alive" and record.rank >= 0:
-            decision = shutdown.request_exit(decision.state, record, now, grace, _RESTART).onto(decision.do)
+            decision = shutdown.request_exit(decision.state, record, now, grace, _RESTART).onto(
+                decision.do
+            )
     return decision
 
 
@@ -242,7 +302,13 @@ def idle_members(state: State) -> tuple[Member, ...]:
     if any(record.phase != ("alive" if record.wanted else "empty") for record in state.records):
         return ()
     return tuple(
-        Member(worker=p.worker, incarnation=p.incarnation, node=state.node, pid=p.pid, address=p.address)
+        Member(
+            worker=p.worker,
+            incarnation=p.incarnation,
+            node=state.node,
+            pid=p.pid,
+            address=p.address,
+        )
         for p in state.records
         if p.wanted
     )

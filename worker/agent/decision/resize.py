@@ -1,7 +1,10 @@
-"""The agent's part in a planned resize of restart mode. See ``services/membership/restart/resize_plan.py``.
+"""The agent's part in a planned resize of restart mode.
 
-If the script's packages may read the rank, the agent postpones a drain or a new target until all nodes have standbys
-for their future ranks. It postpones nothing after a signal, a failure or an alert.
+See ``services/membership/restart/resize_plan.py``.
+
+If the script's packages may read the rank, the agent postpones a drain or a new target until all
+nodes have standbys for their future ranks. It postpones nothing after a signal, a failure or an
+alert.
 """
 
 from __future__ import annotations
@@ -9,13 +12,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from reknit.events import DrainRequested, NodePrepared, NodeResizing, ResizePlanned, TargetsSet, WorldChanged
+from reknit.events import (
+    DrainRequested,
+    NodePrepared,
+    NodeResizing,
+    ResizePlanned,
+    TargetsSet,
+    WorldChanged,
+)
 
 from . import ranks
-from .state import Decision, EventReceived, Post, PrepareStandbys, Report, Resize, StandbysChecked, State
+from .state import (
+    Decision,
+    EventReceived,
+    Post,
+    PrepareStandbys,
+    Report,
+    Resize,
+    StandbysChecked,
+    State,
+)
 
 PREPARE_TIMEOUT = 300.0
-"""Seconds after which a node reports itself as prepared, although its standbys are still importing."""
+"""Seconds after which a node reports itself as prepared, although its standbys are still
+importing.
+"""
 _HOLD_TIMEOUT = PREPARE_TIMEOUT + 30.0
 
 Handler = Callable[[State, EventReceived], Decision]
@@ -27,7 +48,11 @@ def on_event(state: State, received: EventReceived, handle: Handler) -> Decision
     event = received.event
     if isinstance(event, ResizePlanned) and event.run == state.run:
         return _on_planned(state, event, received.now, handle)
-    if isinstance(event, WorldChanged) and event.status == "running" and state.resize.plan is not None:
+    if (
+        isinstance(event, WorldChanged)
+        and event.status == "running"
+        and state.resize.plan is not None
+    ):
         cleared = replace(state, resize=replace(state.resize, plan=None))
         return handle(cleared, received).onto((PrepareStandbys((), ()),))
     may_wait = isinstance(event, TargetsSet) or (
@@ -36,16 +61,21 @@ def on_event(state: State, received: EventReceived, handle: Handler) -> Decision
     if not may_wait or not state.depends_on_rank or not _is_training(state):
         return handle(state, received)
     held = (*state.resize.held, received)
-    before, after = _future_workers(state, state.resize.held, handle), _future_workers(state, held, handle)
+    before = _future_workers(state, state.resize.held, handle)
+    after = _future_workers(state, held, handle)
     if before == after and not state.resize.held:
         return handle(state, received)
     until = state.resize.held_until if state.resize.held else received.now + _HOLD_TIMEOUT
     decision = Decision(replace(state, resize=replace(state.resize, held=held, held_until=until)))
     if before == after:
         return decision
-    resizing = NodeResizing(node=state.node, run=state.run, generation=state.attempt, ranks=len(after))
+    resizing = NodeResizing(
+        node=state.node, run=state.run, generation=state.attempt, ranks=len(after)
+    )
     message = Report("training continues until the standby processes for the new size are ready")
-    return decision.then(Post(resizing, f"resizing/{state.node}/{state.attempt}/{received.seq}"), message)
+    return decision.then(
+        Post(resizing, f"resizing/{state.node}/{state.attempt}/{received.seq}"), message
+    )
 
 
 def on_standbys_checked(state: State, checked: StandbysChecked) -> Decision:
@@ -60,7 +90,11 @@ def _end_imports(state: State, now: float) -> Decision:
     if resize.plan is None or resize.stage != "importing":
         return Decision(state)
     state = replace(state, resize=replace(resize, stage="imported"))
-    return ranks.replace_idle_processes(state, now) if resize.is_joining and state.others_run else Decision(state)
+    return (
+        ranks.replace_idle_processes(state, now)
+        if resize.is_joining and state.others_run
+        else Decision(state)
+    )
 
 
 def reconcile(state: State, now: float, handle: Handler) -> Decision:
@@ -70,10 +104,16 @@ def reconcile(state: State, now: float, handle: Handler) -> Decision:
         return _release(state, now, handle)
     if resize.plan is not None and resize.stage == "importing" and now >= resize.deadline:
         return _end_imports(state, now)
-    if resize.plan is None or resize.stage != "imported" or not (state.attempt or ranks.has_announced(state)):
+    if (
+        resize.plan is None
+        or resize.stage != "imported"
+        or not (state.attempt or ranks.has_announced(state))
+    ):
         return Decision(state)
     plan = resize.plan
-    prepared = NodePrepared(node=state.node, run=state.run, generation=plan.generation, layout=plan.layout)
+    prepared = NodePrepared(
+        node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
+    )
     decision = Decision(replace(state, resize=replace(resize, stage="reported")))
     return decision.then(Post(prepared, f"prepared/{state.node}/{state.joined}/{resize.deadline}"))
 
@@ -98,11 +138,17 @@ def _is_training(state: State) -> bool:
     return bool(state.attempt) and not state.stopping and state.mode == "running"
 
 
-def _future_workers(state: State, events: tuple[EventReceived, ...], handle: Handler) -> tuple[str, ...]:
+def _future_workers(
+    state: State, events: tuple[EventReceived, ...], handle: Handler
+) -> tuple[str, ...]:
     """Return the workers that the node would have after some events."""
     for received in events:
         state = handle(state, received).state
-    return tuple(record.worker for record in state.records if record.wanted and state.mode in ("starting", "running"))
+    return tuple(
+        record.worker
+        for record in state.records
+        if record.wanted and state.mode in ("starting", "running")
+    )
 
 
 def _release(state: State, now: float, handle: Handler) -> Decision:

@@ -1,6 +1,7 @@
 """Decides whether a leaving agent in ring mode must write its node's snapshot as a checkpoint.
 
-The workers save at a step boundary. They cannot if they are evaluating, hang, or have already exited.
+The workers save at a step boundary. They cannot if they are evaluating, hang, or have already
+exited.
 """
 
 from __future__ import annotations
@@ -8,9 +9,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from reknit.events import CheckpointCommitted, CheckpointRestored, Event, WorkerHeartbeat, WorldChanged
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointRestored,
+    Event,
+    WorkerHeartbeat,
+    WorldChanged,
+)
 
-_RECENT_STEP = 2.0  # Seconds after a step for which the agent expects the workers to reach another step boundary.
+# Seconds after a step for which the agent expects the workers to reach another step boundary.
+_RECENT_STEP = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +26,8 @@ class SavedState:
     """What an agent knows about the checkpoints of its run, and about its workers' ability to take one."""
 
     step: int = 0  # The number of steps in the latest checkpoint.
-    restored: CheckpointRestored | None = None  # The latest restore, which can invalidate a snapshot.
+    # The latest restore, which can invalidate a snapshot.
+    restored: CheckpointRestored | None = None
     done: int = 0  # The number of steps in a state that the script has loaded itself.
     committed: int = 0
     committed_at: float | None = None
@@ -33,7 +42,12 @@ def observe(saved: SavedState, event: Event, run: str) -> SavedState:
         case CheckpointRestored(memory=True) if event.run == run:
             return replace(saved, restored=event)
         case CheckpointRestored() if event.run == run:
-            return replace(saved, step=event.step, restored=event, done=saved.done if event.checkpoint else event.step)
+            return replace(
+                saved,
+                step=event.step,
+                restored=event,
+                done=saved.done if event.checkpoint else event.step,
+            )
     return saved
 
 

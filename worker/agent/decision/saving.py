@@ -13,7 +13,9 @@ from reknit.job.run.grace import saver_delay
 from .state import Decision, Report, SaveSnapshot, SnapshotsChanged, State
 
 SAVE_TIMEOUT = 1800.0
-"""Seconds for which a finished run may try to write its latest snapshot, for example to a file system that hangs."""
+"""Seconds for which a finished run may try to write its latest snapshot, for example to a file
+system that hangs.
+"""
 
 
 def note_event(state: State, event: Event) -> State:
@@ -25,10 +27,16 @@ def note_event(state: State, event: Event) -> State:
         case ResumeChecked(run=state.run, verdict="differs"):
             saving = replace(saving, resume_differed=True)
         case WorldChanged(run=state.run, mode="restart", status="running"):
-            saving = replace(saving, is_spare=all(member.node != state.node for member in event.members))
-        case JobFinished(run=state.run, outcome="completed") if state.training_mode == "ring" or saving.is_spare:
+            saving = replace(
+                saving, is_spare=all(member.node != state.node for member in event.members)
+            )
+        case JobFinished(run=state.run, outcome="completed") if (
+            state.training_mode == "ring" or saving.is_spare
+        ):
             return discard(state)
-        case JobFinished(run=state.run, outcome="failed") if event.root_worker or event.unattributed:
+        case JobFinished(run=state.run, outcome="failed") if (
+            event.root_worker or event.unattributed
+        ):
             if saving.resume_differed:
                 return discard(state)
             saving = replace(saving, after_failure=True)
@@ -65,7 +73,9 @@ def reconcile(state: State, now: float) -> Decision:
     if now >= _deadline(state, since):
         message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
         return Decision(discard(state), (message,) if saving.is_running else ())
-    has_ranks = any(record.living and (record.rank >= 0 or record.registered) for record in state.records)
+    has_ranks = any(
+        record.living and (record.rank >= 0 or record.registered) for record in state.records
+    )
     step_may_end = now < since + saver_delay(state.grace, saving.checkpoint_seconds)
     waits_for_ranks = has_ranks and (step_may_end or saving.ranks_are_saving)
     if saving.is_running or waits_for_ranks:

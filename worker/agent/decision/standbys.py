@@ -9,7 +9,10 @@ _RESERVE = 0.05
 
 
 def needs_standby(state: State, worker: str) -> bool:
-    """Return whether a worker is expected to run again with the same role. The processes of a spare node have none."""
+    """Return whether a worker is expected to run again with the same role.
+
+    The processes of a spare node have none.
+    """
     record = state.record(worker)
     if record is None or not record.wanted:
         return False

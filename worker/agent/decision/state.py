@@ -22,15 +22,16 @@ from .frozen_process import ProcessSample, StallState
 Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
 """The lifecycle phase of a worker process.
 
-`waiting`: will be forked at `due`. `ending`: was asked to exit, and is killed at `deadline`. `killed`: was sent
-SIGKILL, and is abandoned if it does not exit. `empty`: no process exists or is scheduled.
+`waiting`: will be forked at `due`. `ending`: was asked to exit, and is killed at `deadline`.
+`killed`: was sent SIGKILL, and is abandoned if it does not exit. `empty`: no process exists or is
+scheduled.
 """
 
 Mode = Literal["starting", "running", "draining", "finishing", "failing", "ended"]
 """The lifecycle phase of the agent.
 
-`starting`: reading the event log. `draining`: the node is leaving. `finishing`: the run completed, and scripts may run
-to their end. `failing`: the run failed.
+`starting`: reading the event log. `draining`: the node is leaving. `finishing`: the run completed,
+and scripts may run to their end. `failing`: the run failed.
 """
 
 
@@ -42,7 +43,8 @@ class WorkerRecord:
     phase: Phase = "waiting"
     wanted: bool = True  # False after this worker was drained or removed by a scale-down.
     due: float = 0.0  # Monotonic time of the next fork, in phase `waiting`.
-    deadline: float = 0.0  # Monotonic time of the next escalation, in phases `forking` and `ending`.
+    # Monotonic time of the next escalation, in phases `forking` and `ending`.
+    deadline: float = 0.0
     killed_at: float = 0.0  # Monotonic time of the SIGKILL, in phase `killed`.
     attempt: int = 0  # Number of processes forked so far.
     failures: int = 0  # Number of consecutive failures.
@@ -52,26 +54,34 @@ class WorkerRecord:
     forked_at: float = 0.0  # Monotonic time of the latest fork.
     registered: bool = False  # Whether the current process has requested admission.
     ever_registered: bool = False  # Whether any process with this ID has requested admission.
-    leasing: bool = False  # Whether the process works on leased shards, which other workers retry if it fails.
+    # Whether the process works on leased shards, which other workers retry if it fails.
+    leasing: bool = False
     member: bool = False  # Whether the process is in the latest membership.
     spare: bool = False  # Whether the process is a member with the role of a spare.
-    finished: bool = False  # Whether the process left the training loop after applying the last step.
+    # Whether the process left the training loop after applying the last step.
+    finished: bool = False
     leaving: bool = False  # Whether the process is leaving gracefully.
-    dying: bool = False  # Whether the process is terminating, but its exit status is not available yet.
+    # Whether the process is terminating, but its exit status is not available yet.
+    dying: bool = False
     evicted_at: float | None = None  # Monotonic time at which the running process was evicted.
-    stall: StallState = field(default_factory=StallState)  # How long the process has not been running.
+    # How long the process has not been running.
+    stall: StallState = field(default_factory=StallState)
     step: int = -1  # Latest reported step; -1 if there is none.
-    successor: str = ""  # The worker that replaces this one. This worker leaves once the successor is a member.
+    # The worker that replaces this one. This worker leaves once the successor is a member.
+    successor: str = ""
     refused: str = ""  # The reason why the job rejected this worker.
     error: str = ""  # One-line summary of the exception that the script raised.
     why: str = ""  # The reason why the agent is stopping the process; empty otherwise.
     respawn: bool = False  # Whether to start a new process after the agent has killed this one.
     tail: str = ""  # The last stderr lines of the latest failure.
     log: str = ""  # Path of the worker's log file.
-    result: Literal["", "ok", "failed"] = ""  # Outcome of the most recent process; empty if there is none.
-    address: str = ""  # The port reserved for a rank process; empty if the process was forked as a ring worker.
+    # Outcome of the most recent process; empty if there is none.
+    result: Literal["", "ok", "failed"] = ""
+    # The port reserved for a rank process; empty if the process was forked as a ring worker.
+    address: str = ""
     rank: int = -1  # The rank that the process was started with; -1 while it is idle.
-    rank_error: events.RankError | None = None  # Why the agent killed the rank, if that counts as its failure.
+    # Why the agent killed the rank, if that counts as its failure.
+    rank_error: events.RankError | None = None
 
     @property
     def living(self) -> bool:
@@ -88,7 +98,8 @@ class WorkerRecord:
 class Resize:
     """The node's preparations for a planned resize in restart mode. See `resize.py`."""
 
-    held: tuple[EventReceived, ...] = ()  # The events that would resize this node, and have been postponed.
+    # The events that would resize this node, and have been postponed.
+    held: tuple[EventReceived, ...] = ()
     held_until: float = 0.0
     plan: events.ResizePlanned | None = None  # The latest plan, if it includes this node.
     stage: Literal["importing", "imported", "reported"] = "importing"
@@ -112,13 +123,17 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class Saving:
-    """What an agent knows about the snapshot that must be saved before it exits. See `saving.py`."""
+    """What an agent knows about the snapshot that must be saved before it exits.
+
+    See `saving.py`.
+    """
 
     may_be_unsaved: bool = False  # The snapshots may have changed since the latest `SaveSnapshot`.
     is_running: bool = False  # That action has not ended yet.
     is_discarded: bool = False
     ranks_are_saving: bool = False
-    after_failure: bool = False  # A rank has made the run fail, so the snapshot may contain the cause.
+    # A rank has made the run fail, so the snapshot may contain the cause.
+    after_failure: bool = False
     resume_differed: bool = False
     is_spare: bool = False  # The latest attempt was started without this node.
     checkpoint_seconds: float | None = None  # The duration of the job's latest checkpoint.
@@ -146,7 +161,8 @@ class State:
     host: str = ""  # Address of this agent, used to detect a second agent with the same node name.
     pid: int = 0  # PID of this agent.
     training: bool = False  # Whether the latest membership has the status `running`.
-    quarantined_until: float = 0.0  # Monotonic time at which the node's quarantine ends; 0 if it is not quarantined.
+    # Monotonic time at which the node's quarantine ends; 0 if it is not quarantined.
+    quarantined_until: float = 0.0
     target: int = 0  # The latest worker count that was set for this node.
     target_reason: str | None = None  # Why that count was set.
     why: str = ""  # The reason why the node is draining, or how the run ended.
@@ -155,12 +171,16 @@ class State:
     skip_grace: bool = False  # Whether workers are killed without a grace period.
     signals: int = 0  # Number of stop signals received.
     signaled_at: float = 0.0  # Monotonic time of the first stop signal.
-    linger_until: float | None = None  # Monotonic time until which an agent without workers waits for the run to end.
+    # Monotonic time until which an agent without workers waits for the run to end.
+    linger_until: float | None = None
     stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
     training_mode: events.Mode = "ring"
-    join_timeout: float = 0.0  # Ring mode: seconds without a broker and without a step; 0 means no limit.
-    ring_step: int = 0  # Ring mode: the number of committed steps at the latest tick without a broker.
-    stalled_since: float | None = None  # Ring mode: since when there has been neither a broker nor a step.
+    # Ring mode: seconds without a broker and without a step; 0 means no limit.
+    join_timeout: float = 0.0
+    # Ring mode: the number of committed steps at the latest tick without a broker.
+    ring_step: int = 0
+    # Ring mode: since when there has been neither a broker nor a step.
+    stalled_since: float | None = None
     # The remaining fields are only used in restart mode. See `ranks.py`.
     node_rank: int = -1
     allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
@@ -171,7 +191,8 @@ class State:
     attempt_failed: bool = False  # A rank or a node of that attempt has failed.
     untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
     others_run: bool = False  # Whether the latest membership has the status `running`.
-    depends_on_rank: bool = False  # Whether the standbys may have read their rank or the world size.
+    # Whether the standbys may have read their rank or the world size.
+    depends_on_rank: bool = False
     resize: Resize = Resize()
     saving: Saving = Saving()
     unresponsive_timeout: float = 60.0  # Seconds for which a rank may be suspended.
@@ -200,7 +221,15 @@ def _worker_id(node: str, index: int) -> str:
 
 
 def initial_state(
-    node: str, job: str, run: str, nproc: int, *, grace: float, evict_grace: float, host: str, pid: int
+    node: str,
+    job: str,
+    run: str,
+    nproc: int,
+    *,
+    grace: float,
+    evict_grace: float,
+    host: str,
+    pid: int,
 ) -> State:
     """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
@@ -214,9 +243,15 @@ def add_worker(state: State, now: float) -> tuple[State, str]:
             continue
         if record.living:
             # The previous process is still exiting. The new one is forked after that.
-            return state.with_record(dataclasses.replace(record, wanted=True, respawn=True)), record.worker
-        fresh = WorkerRecord(record.worker, due=now, attempt=record.attempt, incarnation=record.incarnation)
-        return state.with_record(dataclasses.replace(fresh, ever_registered=record.ever_registered)), record.worker
+            return state.with_record(
+                dataclasses.replace(record, wanted=True, respawn=True)
+            ), record.worker
+        fresh = WorkerRecord(
+            record.worker, due=now, attempt=record.attempt, incarnation=record.incarnation
+        )
+        return state.with_record(
+            dataclasses.replace(fresh, ever_registered=record.ever_registered)
+        ), record.worker
     new = WorkerRecord(_worker_id(state.node, len(state.records)), due=now)
     return dataclasses.replace(state, records=(*state.records, new)), new.worker
 
@@ -239,7 +274,8 @@ class EventReceived:
     event: Event
     seq: int  # Sequence number in the event log.
     now: float  # Monotonic time of receipt, in seconds.
-    ahead: float = 0.0  # The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
+    # The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
+    ahead: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,7 +315,10 @@ class ForkFailed:
 
 @dataclass(frozen=True, slots=True)
 class Dying:
-    """Reducer input: a worker process is terminating. An `Exited` input follows once it has been reaped."""
+    """Reducer input: a worker process is terminating.
+
+    An `Exited` input follows once it has been reaped.
+    """
 
     worker: str
     pid: int
@@ -299,7 +338,8 @@ class Exited:
     machine_short: bool = False  # Whether the machine-wide OOM kill counter increased.
     orphaned: bool = False  # Whether the worker died because the forkserver was killed.
     stderr_tail: str = ""  # The last lines that the process wrote to stderr.
-    step: int = -1  # Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is none.
+    # Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is none.
+    step: int = -1
     log: str = ""  # Path of the worker's log file.
     error: RankError | None = None  # The exception that a rank reported.
     stack: str = ""  # The latest Python stack that a rank reported.
@@ -377,12 +417,16 @@ class SaveEnded:
 
 @dataclass(frozen=True, slots=True)
 class Ticked:
-    """Reducer input: the 250 ms timer fired. Includes a sample of the process state of each running worker."""
+    """Reducer input: the 250 ms timer fired.
+
+    Includes a sample of the process state of each running worker.
+    """
 
     now: float
     samples: Mapping[str, ProcessSample]
     connected: bool = True  # Whether the broker is reachable.
-    ring_step: int | None = None  # The number of steps that the local ring workers have committed, if it is known.
+    # The number of steps that the local ring workers have committed, if it is known.
+    ring_step: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,7 +470,9 @@ class Fork:
     last_incarnation: int
     device: int  # The device index that the process leases.
     low_priority: bool = False
-    """Whether to run at lower CPU priority until admitted, because other workers are already training."""
+    """Whether to run at lower CPU priority until admitted, because other workers are already
+    training.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -452,7 +498,10 @@ class CheckHealth:
 
 @dataclass(frozen=True, slots=True)
 class SaveSnapshot:
-    """Action: write the latest snapshot as a checkpoint, unless one already has it. A `SaveEnded` input follows."""
+    """Action: write the latest snapshot as a checkpoint, unless one already has it.
+
+    A `SaveEnded` input follows.
+    """
 
     after_failure: bool = False
 
@@ -461,7 +510,8 @@ class SaveSnapshot:
 class RequestExit:
     """Action: ask a worker process to exit gracefully.
 
-    A ring worker receives SIGTERM. In restart mode, the rank's process group receives the node's stop signal.
+    A ring worker receives SIGTERM. In restart mode, the rank's process group receives the node's
+    stop signal.
     """
 
     worker: str
@@ -505,7 +555,17 @@ class End:
 
 
 Action = (
-    Fork | StartRanks | PrepareStandbys | CheckHealth | SaveSnapshot | RequestExit | Kill | Watch | Post | Report | End
+    Fork
+    | StartRanks
+    | PrepareStandbys
+    | CheckHealth
+    | SaveSnapshot
+    | RequestExit
+    | Kill
+    | Watch
+    | Post
+    | Report
+    | End
 )
 
 

@@ -1,4 +1,7 @@
-"""Horovod's collective operations. Calls are matched across ranks by their order, and `name` is ignored."""
+"""Horovod's collective operations.
+
+Calls are matched across ranks by their order, and `name` is ignored.
+"""
 
 # ruff: noqa: ARG001, PLR0917 - The signatures are Horovod's.
 
@@ -76,14 +79,20 @@ def allreduce_(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> torch.Tensor:
-    """Reduce a tensor over all ranks in place, and return it. The default operation is the average."""
+    """Reduce a tensor over all ranks in place, and return it.
+
+    The default operation is the average.
+    """
     op = _select_op(average, op)
     buffer = tensor.contiguous()
     if prescale_factor != 1.0:
         buffer.copy_(buffer * prescale_factor)
     dist.all_reduce(buffer, torch_op(op))
     if op is ReduceOp.AVERAGE:
-        buffer.div_(size(), rounding_mode=None if buffer.is_floating_point() or buffer.is_complex() else "floor")
+        buffer.div_(
+            size(),
+            rounding_mode=None if buffer.is_floating_point() or buffer.is_complex() else "floor",
+        )
     if postscale_factor != 1.0:
         buffer.copy_(buffer * postscale_factor)
     return tensor.copy_(buffer)
@@ -98,20 +107,27 @@ def allreduce(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> torch.Tensor:
-    """Return the reduction of a tensor over all ranks. The gradient is reduced with the same operation."""
+    """Return the reduction of a tensor over all ranks.
+
+    The gradient is reduced with the same operation.
+    """
 
     def reduce(value: torch.Tensor) -> torch.Tensor:
         return allreduce_(value.clone(), average, name, op, prescale_factor, postscale_factor)
 
     compressed, context = compression.compress(tensor)
-    result: torch.Tensor = compression.decompress(_differentiable(compressed, reduce, reduce), context)
+    result: torch.Tensor = compression.decompress(
+        _differentiable(compressed, reduce, reduce), context
+    )
     return result
 
 
 def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
     """Concatenate the tensors of all ranks along the first dimension, whose length may differ between ranks."""
     tensor = torch.atleast_1d(tensor)
-    lengths = allreduce_(torch.tensor([len(tensor) * (one == rank()) for one in range(size())]), op=ReduceOp.SUM)
+    lengths = allreduce_(
+        torch.tensor([len(tensor) * (one == rank()) for one in range(size())]), op=ReduceOp.SUM
+    )
     rows: list[int] = lengths.tolist()
 
     def gather(value: torch.Tensor) -> torch.Tensor:
@@ -121,7 +137,9 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
         dist.all_gather(parts, padded)
         return torch.cat([part[:length] for part, length in zip(parts, rows, strict=True)])
 
-    return _differentiable(tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()])
+    return _differentiable(
+        tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()]
+    )
 
 
 @torch.no_grad()
@@ -133,7 +151,10 @@ def broadcast_(tensor: torch.Tensor, root_rank: int, name: str | None = None) ->
 
 
 def broadcast(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> torch.Tensor:
-    """Return a copy of the tensor from ``root_rank``. In the backward pass, that rank gets the mean gradient."""
+    """Return a copy of the tensor from ``root_rank``.
+
+    In the backward pass, that rank gets the mean gradient.
+    """
     return _differentiable(
         tensor,
         lambda value: broadcast_(value.clone(), root_rank),
@@ -167,7 +188,9 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         broadcast_(item[1] if isinstance(item, tuple) else item, root_rank)
 
 
-def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, model: object = None) -> None:
+def broadcast_optimizer_state(
+    optimizer: torch.optim.Optimizer, root_rank: int, model: object = None
+) -> None:
     """Broadcast the state and hyperparameters of an optimizer from ``root_rank`` to all ranks."""
     stream = io.BytesIO()
     if rank() == root_rank:
@@ -175,7 +198,9 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, 
     data = broadcast_object(stream.getvalue(), root_rank)
     if rank() != root_rank:
         # Without map_location, every rank would allocate memory on the GPU of the root rank.
-        optimizer.load_state_dict(torch.load(io.BytesIO(data), map_location="cpu", weights_only=True))
+        optimizer.load_state_dict(
+            torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        )
 
 
 class _Collective(torch.autograd.Function):

@@ -27,15 +27,18 @@ __all__ = ["ElasticSampler", "TorchState", "run"]
 class TorchState:
     """Training state that is rolled back to its latest commit after a failure, like Horovod's ``TorchState``.
 
-    Each argument becomes an attribute, and can be anything that ``reknit.State`` accepts. Attributes that are added
-    later are not saved.
+    Each argument becomes an attribute, and can be anything that ``reknit.State`` accepts.
+    Attributes that are added later are not saved.
     """
 
     def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any) -> None:
         items = {"model": model, "optimizer": optimizer, **kwargs}
         self._names = list(items)
-        # For each completed call of an elastic function, `elastic_returned` records whether it returned a value.
-        self._state = State(snapshot_every=1, on_resize=self._note_resize, elastic_returned=[], **items)
+        # For each completed call of an elastic function, `elastic_returned` records whether it
+        # returned a value.
+        self._state = State(
+            snapshot_every=1, on_resize=self._note_resize, elastic_returned=[], **items
+        )
         self._commits: Iterator[int] | None = None
         self._calls = 0
         self._resized = False
@@ -49,7 +52,8 @@ class TorchState:
     def commit(self) -> None:
         """Save the training state to memory, so that training can resume from this point after a failure.
 
-        All ranks must call this method. It has no effect outside a function decorated with ``hvd.elastic.run``.
+        All ranks must call this method. It has no effect outside a function decorated with
+        ``hvd.elastic.run``.
         """
         if self._commits is not None:
             self._copy(self, self._state)
@@ -60,17 +64,27 @@ class TorchState:
         self.commit()
 
     def check_host_updates(self) -> None:
-        """Do nothing; provided for compatibility with Horovod. Host changes take effect at the next :meth:`commit`."""
+        """Do nothing; provided for compatibility with Horovod.
+
+        Host changes take effect at the next :meth:`commit`.
+        """
 
     def restore(self) -> None:
-        """Raise ``UsageError``. Unlike Horovod, reknit restores the committed state only after a restart."""
+        """Raise ``UsageError``.
+
+        Unlike Horovod, reknit restores the committed state only after a restart.
+        """
         raise UsageError(
-            "TorchState.restore() is not supported, because reknit restores a commit only after a restart",
+            "TorchState.restore() is not supported, because reknit restores a commit only after "
+            "a restart",
             hint="to undo steps, keep a copy of state_dict() and load it",
         )
 
     def reset(self) -> None:
-        """Hook that subclasses can override to react to a new world size. It runs before the reset callbacks."""
+        """Hook that subclasses can override to react to a new world size.
+
+        It runs before the reset callbacks.
+        """
 
     def sync(self) -> None:
         """Overwrite the state of all ranks with the state of rank 0."""
@@ -86,13 +100,15 @@ class TorchState:
                 setattr(self, name, broadcast_object(item))
 
     def _call(self, function: Callable[[], Any]) -> Any:
-        self.sync()  # A snapshot, if there is one, then replaces the result with each rank's own state.
+        # A snapshot, if there is one, then replaces the result with each rank's own state.
+        self.sync()
         if self._commits is not None:
             return function()
         self._calls += 1
         self._copy(self, self._state)
         commits = cast("Generator[int, None, None]", iter(self._state.loop(range(sys.maxsize))))
-        # The loop is closed and never exhausted, so a later failure also returns to the script's own latest commit.
+        # The loop is closed and never exhausted, so a later failure also returns to the script's
+        # own latest commit.
         with contextlib.closing(commits):
             completed_earlier = next(commits, None) is None
             self._copy(self._state, self)
@@ -113,7 +129,8 @@ class TorchState:
     def _check_result_is_known(self) -> None:
         if any(self._state.elastic_returned[self._calls - 1 : self._calls]):
             raise StateError(
-                "cannot resume: an earlier call of an elastic function returned a value, which was not saved",
+                "cannot resume: an earlier call of an elastic function returned a value, which "
+                "was not saved",
                 hint="store the value in the TorchState instead of returning it",
             )
 
@@ -148,12 +165,14 @@ def run(func: Callable[..., Any]) -> Callable[..., Any]:
 class ElasticSampler(Sampler[int], GlobalPosition):
     """A sampler that divides the unprocessed samples of an epoch among the current ranks.
 
-    Pass it to :class:`TorchState`, call :meth:`record_batch` after each step, and call :meth:`set_epoch` at the end of
-    each epoch.
+    Pass it to :class:`TorchState`, call :meth:`record_batch` after each step, and call
+    :meth:`set_epoch` at the end of each epoch.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0) -> None:
-        self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
+        self.dataset = dataset
+        self.shuffle = shuffle
+        self.seed = seed
         self.set_epoch(0)
 
     def set_epoch(self, epoch: int) -> None:
@@ -175,14 +194,21 @@ class ElasticSampler(Sampler[int], GlobalPosition):
         self.reset()
 
     def reset(self) -> None:
-        """Divide the unprocessed samples among the ranks. Samples are repeated to give all ranks the same number."""
+        """Divide the unprocessed samples among the ranks.
+
+        Samples are repeated to give all ranks the same number.
+        """
         self.rank, self.num_replicas = rank(), size()
         order = list(range(len(self.dataset)))
         if self.shuffle:
             random.Random(self.seed + self.epoch).shuffle(order)
         remaining = order[self.processed_num :]
         self.total_size = len(remaining) + -len(remaining) % self.num_replicas
-        self.indices = list(itertools.islice(itertools.cycle(remaining), self.rank, self.total_size, self.num_replicas))
+        self.indices = list(
+            itertools.islice(
+                itertools.cycle(remaining), self.rank, self.total_size, self.num_replicas
+            )
+        )
         self.num_samples = len(self.indices)
 
     def __iter__(self) -> Iterator[int]:

@@ -20,19 +20,22 @@ _FORWARDED = frozenset({"defaults", "param_groups", "state"})
 class DistributedOptimizer(torch.optim.Optimizer):
     """An optimizer that reduces the gradients over all ranks before each step of the wrapped optimizer.
 
-    The buckets depend only on the order of the parameters, and never on timing or on earlier steps. A resumed run
-    therefore adds the gradients in the same order as a run without failures.
+    The buckets depend only on the order of the parameters, and never on timing or on earlier steps.
+    A resumed run therefore adds the gradients in the same order as a run without failures.
 
     Args:
         optimizer: The optimizer to wrap. Both objects share their state and parameter groups.
         named_parameters: Ignored, because collectives are matched by order.
         compression: ``Compression.none``, ``Compression.fp16``, or an object with the same methods.
-        backward_passes_per_step: Must be positive. Gradients accumulate locally until the next step in any case.
+        backward_passes_per_step: Must be positive. Gradients accumulate locally until the next step
+            in any case.
         op: ``Average`` or ``Sum``.
-        gradient_predivide_factor: Divides the gradients before the sum, and multiplies them after it.
+        gradient_predivide_factor: Divides the gradients before the sum, and multiplies them after
+            it.
         num_groups: Ignored, because the buckets are fixed.
         groups: Ignored, because the buckets are fixed.
-        sparse_as_dense: Whether to reduce sparse gradients as dense tensors. Otherwise they are an error.
+        sparse_as_dense: Whether to reduce sparse gradients as dense tensors. Otherwise they are an
+            error.
     """
 
     def __init__(  # noqa: PLR0917 - The signature is Horovod's.
@@ -47,31 +50,44 @@ class DistributedOptimizer(torch.optim.Optimizer):
         groups: object = None,  # noqa: ARG002
         sparse_as_dense: bool = False,
     ) -> None:
-        # Optimizer.__init__ is not called, because the wrapped optimizer holds all of the base class's attributes.
+        # Optimizer.__init__ is not called, because the wrapped optimizer holds all of the base
+        # class's attributes.
         torch_op(op)
         if gradient_predivide_factor != 1.0 and op is not ReduceOp.AVERAGE:
             raise ValueError("gradient_predivide_factor requires op=Average")
-        self._optimizer, self._compression, self._op = optimizer, compression, op
-        self._predivide_factor, self._sparse_as_dense = gradient_predivide_factor, sparse_as_dense
+        self._optimizer = optimizer
+        self._compression = compression
+        self._op = op
+        self._predivide_factor = gradient_predivide_factor
+        self._sparse_as_dense = sparse_as_dense
         self._skips_synchronize = False
         self.set_backward_passes_per_step(backward_passes_per_step)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Set ``backward_passes_per_step``. The value is kept for compatibility with Horovod and has no effect."""
+        """Set ``backward_passes_per_step``.
+
+        The value is kept for compatibility with Horovod and has no effect.
+        """
         if passes < 1:
             raise ValueError(f"backward_passes_per_step must be positive, not {passes}")
         self.backward_passes_per_step = passes
 
     @torch.no_grad()
     def synchronize(self) -> None:
-        """All-reduce the gradients across ranks. A parameter without a gradient contributes zeros."""
+        """All-reduce the gradients across ranks.
+
+        A parameter without a gradient contributes zeros.
+        """
         if size() > 1:
             for bucket in self._buckets():
                 self._reduce(bucket)
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Context manager in which :meth:`step` skips the all-reduce. Use it after calling :meth:`synchronize`."""
+        """Context manager in which :meth:`step` skips the all-reduce.
+
+        Use it after calling :meth:`synchronize`.
+        """
         self._skips_synchronize = True
         try:
             yield
@@ -82,13 +98,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Reduce the gradients, and update the parameters.
 
         Raises:
-            UsageError: If there is a closure, because the gradients that it computes would not be reduced.
+            UsageError: If there is a closure, because the gradients that it computes would not be
+                reduced.
         """
         if not self._skips_synchronize:
             if closure is not None:
                 raise UsageError(
-                    "DistributedOptimizer.step() cannot reduce the gradients that a closure computes",
-                    hint="call the closure before step(), or call synchronize() in it and use skip_synchronize()",
+                    "DistributedOptimizer.step() cannot reduce the gradients that a closure "
+                    "computes",
+                    hint=(
+                        "call the closure before step(), or call synchronize() in it and use "
+                        "skip_synchronize()"
+                    ),
                 )
             self.synchronize()
         return self._optimizer.step() if closure is None else self._optimizer.step(closure)
@@ -136,22 +157,30 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for parameter in parameters:
                 if bucket and filled + parameter.nbytes > _BUCKET_BYTES:
                     yield bucket
-                    bucket, filled = [], 0
+                    bucket = []
+                    filled = 0
                 bucket.append(parameter)
                 filled += parameter.nbytes
             yield bucket
 
     def _reduce(self, bucket: list[torch.Tensor]) -> None:
-        grads = [torch.zeros_like(parameter) if parameter.grad is None else parameter.grad for parameter in bucket]
+        grads = [
+            torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            for parameter in bucket
+        ]
         if not self._sparse_as_dense and any(grad.is_sparse for grad in grads):
             raise UsageError(
                 "DistributedOptimizer cannot reduce a sparse gradient",
                 hint="pass sparse_as_dense=True to DistributedOptimizer",
             )
-        flat, context = self._compression.compress(torch.cat([grad.to_dense().reshape(-1) for grad in grads]))
+        flat, context = self._compression.compress(
+            torch.cat([grad.to_dense().reshape(-1) for grad in grads])
+        )
         factor = self._predivide_factor
         allreduce_(flat, op=self._op, prescale_factor=1 / factor, postscale_factor=factor)
         parts = self._compression.decompress(flat, context).split([grad.numel() for grad in grads])
         for parameter, grad, part in zip(bucket, grads, parts, strict=True):
             reduced = part.view(grad.shape)
-            parameter.grad = reduced.to_sparse(grad.sparse_dim()) if grad.is_sparse else grad.copy_(reduced)
+            parameter.grad = (
+                reduced.to_sparse(grad.sparse_dim()) if grad.is_sparse else grad.copy_(reduced)
+            )

@@ -1,1 +1,4 @@
-"""Saves and resumes the ``Trainer`` of Lightning with ``reknit.State``. See docs/design/lightning.md."""
+"""Saves and resumes the ``Trainer`` of Lightning with ``reknit.State``.
+
+See docs/design/lightning.md.
+"""

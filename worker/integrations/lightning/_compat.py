@@ -1,6 +1,9 @@
-"""Private APIs of Lightning that reknit uses, and a probe for them. Importing this module does not import Lightning.
+"""Private APIs of Lightning that reknit uses, and a probe for them.
 
-Lightning's loops have no public interface, so this module also names the methods of theirs that reknit wraps.
+Importing this module does not import Lightning.
+
+Lightning's loops have no public interface, so this module also names the methods of theirs that
+reknit wraps.
 """
 
 from __future__ import annotations
@@ -63,7 +66,8 @@ _CHECKPOINT_ATTRIBUTES = (
     "_defer_save_until_validation",  # Lightning 2.5.0 does not have this one.
 )
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
-_EPOCHS, _BATCHES = "epoch_progress", "epoch_loop.batch_progress"
+_EPOCHS = "epoch_progress"
+_BATCHES = "epoch_loop.batch_progress"
 
 
 def package_of(trainer: object) -> Any:
@@ -83,7 +87,10 @@ def package_of(trainer: object) -> Any:
 
 
 def computed_metrics(trainer: Any) -> dict[str, Any]:
-    """Return the metrics that Lightning has computed. ``trainer.callback_metrics`` may synchronize to compute more."""
+    """Return the metrics that Lightning has computed.
+
+    ``trainer.callback_metrics`` may synchronize to compute more.
+    """
     return dict(trainer._logger_connector._callback_metrics)
 
 
@@ -91,12 +98,15 @@ def probe(trainer: Any) -> None:
     """Check the private names without changing the ``Trainer``.
 
     Raises:
-        UsageError: If a name is missing, or if a logged sum does not survive being saved and loaded.
+        UsageError: If a name is missing, or if a logged sum does not survive being saved and
+            loaded.
     """
     try:
         operator.attrgetter(*METHODS.values(), *_ATTRIBUTES, *_OTHER_NAMES)(trainer)
         operator.attrgetter(*(f"{loop}.on_iteration_done" for loop in _LOOPS))(trainer)
-        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES[:-1])(package_of(trainer).callbacks.ModelCheckpoint())
+        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES[:-1])(
+            package_of(trainer).callbacks.ModelCheckpoint()
+        )
         spawns_processes(trainer)
         mesh_shape(package_of(trainer).strategies.ModelParallelStrategy())
         scale_batches(before_epoch(read_counters(trainer)), 1, 1)
@@ -110,10 +120,14 @@ def probe(trainer: Any) -> None:
 
 
 def _probe_results(trainer: Any) -> None:
-    original, restored = (_module(trainer, _RESULTS)._ResultCollection(training=True) for _ in range(2))
+    original, restored = (
+        _module(trainer, _RESULTS)._ResultCollection(training=True) for _ in range(2)
+    )
     options = {"sync_dist_fn": trainer.strategy.reduce, "batch_size": 1}
     original.log("training_step", "loss", torch.tensor(1.0), **options)
-    restored.update({key: _load_result(trainer, _read_result(one, {})) for key, one in original.items()})
+    restored.update(
+        {key: _load_result(trainer, _read_result(one, {})) for key, one in original.items()}
+    )
     restored.log("training_step", "loss", torch.tensor(3.0), **options)
     if (mean := restored["training_step.loss"].compute().item()) != 2.0:
         raise ValueError(f"the restored mean of self.log is {mean} instead of 2")
@@ -131,7 +145,9 @@ def owner_and_name(trainer: Any, path: str) -> tuple[Any, str]:
 
 def spawns_processes(trainer: Any) -> bool:
     """Return whether the strategy trains in child processes, as ``ddp_spawn`` does."""
-    return isinstance(trainer.strategy.launcher, _module(trainer, "strategies.launchers")._MultiProcessingLauncher)
+    return isinstance(
+        trainer.strategy.launcher, _module(trainer, "strategies.launchers")._MultiProcessingLauncher
+    )
 
 
 def set_num_nodes(strategy: Any, num_nodes: int, devices: int) -> None:
@@ -143,9 +159,13 @@ def set_num_nodes(strategy: Any, num_nodes: int, devices: int) -> None:
 
 
 def mesh_shape(strategy: Any) -> tuple[int | None, ...]:
-    """Return the data-parallel and tensor-parallel sizes of a ``ModelParallelStrategy``. ``"auto"`` is ``None``."""
+    """Return the data-parallel and tensor-parallel sizes of a ``ModelParallelStrategy``.
+
+    ``"auto"`` is ``None``.
+    """
     return tuple(
-        None if size == "auto" else size for size in (strategy._data_parallel_size, strategy._tensor_parallel_size)
+        None if size == "auto" else size
+        for size in (strategy._data_parallel_size, strategy._tensor_parallel_size)
     )
 
 
@@ -224,7 +244,10 @@ def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
 
 def zeroed(counters: Mapping[str, Any]) -> dict[str, Any]:
     """Return the counters of a ``Trainer`` that has not trained yet."""
-    return {name: zeroed(value) if isinstance(value, dict) else type(value)() for name, value in counters.items()}
+    return {
+        name: zeroed(value) if isinstance(value, dict) else type(value)()
+        for name, value in counters.items()
+    }
 
 
 def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:
@@ -239,7 +262,10 @@ def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:
 def scale_batches(counters: Mapping[str, Any], numerator: int, denominator: int) -> dict[str, Any]:
     """Return counters in which the numbers of batches are multiplied by a fraction."""
     scaled = {
-        scope: {name: count * numerator // denominator for name, count in counters[_BATCHES][scope].items()}
+        scope: {
+            name: count * numerator // denominator
+            for name, count in counters[_BATCHES][scope].items()
+        }
         for scope in ("current", "total")
     }
     return {**counters, _BATCHES: {**counters[_BATCHES], **scaled}}
@@ -258,7 +284,9 @@ def load_attributes(trainer: Any, saved: Mapping[str, Any]) -> None:
 
 def read_checkpoint_callback(callback: Any) -> dict[str, Any]:
     """Return the attributes of a ``ModelCheckpoint`` that its ``load_state_dict()`` does not restore."""
-    return {name: getattr(callback, name) for name in _CHECKPOINT_ATTRIBUTES if hasattr(callback, name)}
+    return {
+        name: getattr(callback, name) for name in _CHECKPOINT_ATTRIBUTES if hasattr(callback, name)
+    }
 
 
 def read_metric(metric: Any) -> dict[str, Any]:
@@ -273,9 +301,12 @@ def read_results(trainer: Any, metric_names: Mapping[int, str]) -> tuple[dict[st
         trainer: The ``Trainer``.
         metric_names: The name of each metric in the module, by its ID.
     """
-    saved, omitted = {}, []
+    saved = {}
+    omitted = []
     for key, result in trainer.fit_loop.epoch_loop._results.items():
-        if result.meta.sync.group is None and (result.is_tensor or id(result.value) in metric_names):
+        if result.meta.sync.group is None and (
+            result.is_tensor or id(result.value) in metric_names
+        ):
             saved[key] = _read_result(result, metric_names)
         elif result.meta.on_epoch:
             omitted.append(result.meta.name)
@@ -290,21 +321,27 @@ def load_results(trainer: Any, saved: Mapping[str, Any]) -> None:
 
 
 def _read_result(result: Any, metric_names: Mapping[int, str]) -> dict[str, Any]:
-    meta = {field.name: getattr(result.meta, field.name) for field in dataclasses.fields(result.meta)}
-    sync, reduction = meta.pop("_sync"), meta.pop("reduce_fx")
+    meta = {
+        field.name: getattr(result.meta, field.name) for field in dataclasses.fields(result.meta)
+    }
+    sync = meta.pop("_sync")
+    reduction = meta.pop("reduce_fx")
     return {
         "meta": meta,
         "reduction": (reduction.__name__, reduction in (min, max, sum)),
         "sync": {"_should": sync.should, "rank_zero_only": sync.rank_zero_only},
         "metric": None if result.is_tensor else metric_names[id(result.value)],
-        "attributes": result.metric_state | {name: getattr(result, name) for name in _RESULT_ATTRIBUTES},
+        "attributes": result.metric_state
+        | {name: getattr(result, name) for name in _RESULT_ATTRIBUTES},
     }
 
 
 def _load_result(trainer: Any, saved: Mapping[str, Any]) -> Any:
     module = _module(trainer, _RESULTS)
     name, is_builtin = saved["reduction"]
-    meta = module._Metadata(**saved["meta"], reduce_fx=getattr(builtins if is_builtin else torch, name))
+    meta = module._Metadata(
+        **saved["meta"], reduce_fx=getattr(builtins if is_builtin else torch, name)
+    )
     meta.sync = module._Sync(fn=trainer.strategy.reduce, **saved["sync"])
     result = module._ResultMetric(meta, is_tensor=saved["metric"] is None)
     if saved["metric"] is not None:

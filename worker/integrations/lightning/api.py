@@ -18,28 +18,35 @@ _REJECTED_CALLBACKS = {
     "BatchSizeFinder": "run the Tuner before attach, or in a separate job",
     "LearningRateFinder": "run the Tuner before attach, or in a separate job",
     "OnExceptionCheckpoint": "remove it; reknit writes a checkpoint when a job fails",
-    "StochasticWeightAveraging": "it replaces the schedulers during training; use WeightAveraging instead",
+    "StochasticWeightAveraging": (
+        "it replaces the schedulers during training; use WeightAveraging instead"
+    ),
 }
 
 
-def attach(trainer: Any, state: State | None = None, *, replay: bool = False, resizable: Resizable = False) -> None:
+def attach(
+    trainer: Any, state: State | None = None, *, replay: bool = False, resizable: Resizable = False
+) -> None:
     """Make each ``trainer.fit()`` survive failures, and resume at the exact batch.
 
-    Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the position in the loader
-    are saved to memory between optimizer steps. Under ``python`` or ``torchrun``, the call changes nothing. The loss
-    and the values of ``self.log`` are passed to :func:`reknit.log`. A saved state takes precedence over ``ckpt_path``.
-    After a resize, ``num_nodes``, ``devices``, ``accumulate_grad_batches`` and the settings that count training batches
-    are converted, so that each optimizer step keeps its samples.
+    Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the
+    position in the loader are saved to memory between optimizer steps. Under ``python`` or
+    ``torchrun``, the call changes nothing. The loss and the values of ``self.log`` are passed to
+    :func:`reknit.log`. A saved state takes precedence over ``ckpt_path``. After a resize,
+    ``num_nodes``, ``devices``, ``accumulate_grad_batches`` and the settings that count training
+    batches are converted, so that each optimizer step keeps its samples.
 
     Args:
         trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.
         state: Further items to save, and options such as ``snapshot_every``.
-        replay: Whether a resume loads and discards the consumed batches, as in :meth:`reknit.State.loop`.
-        resizable: How the training loader continues at another world size. See :meth:`reknit.State.loop`.
+        replay: Whether a resume loads and discards the consumed batches, as in
+            :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See
+            :meth:`reknit.State.loop`.
 
     Raises:
-        UsageError: If the argument is not a ``Trainer``, or in ring mode. ``fit`` raises it before the first step if
-            a setting is not supported.
+        UsageError: If the argument is not a ``Trainer``, or in ring mode. ``fit`` raises it before
+            the first step if a setting is not supported.
 
     Example::
 
@@ -57,7 +64,8 @@ def attach(trainer: Any, state: State | None = None, *, replay: bool = False, re
     check = functools.partial(_check_setup, trainer, package)
     original: Callable[..., None] = trainer.fit
 
-    if isinstance(original, _AttachedFit):  # The script attaches before each call, perhaps with another State.
+    # The script attaches before each call, perhaps with another State.
+    if isinstance(original, _AttachedFit):
         original = original.original
 
     def fit(*args: Any, **kwargs: Any) -> None:
@@ -80,19 +88,27 @@ class _AttachedFit:
 
 
 def _check_strategy(trainer: Any, package: Any) -> None:
-    strategy, kinds = trainer.strategy, package.strategies
+    strategy = trainer.strategy
+    kinds = package.strategies
     supported = (kinds.DDPStrategy, kinds.ModelParallelStrategy, kinds.SingleDeviceStrategy)
-    if not isinstance(strategy, supported) or isinstance(strategy, kinds.DeepSpeedStrategy | kinds.XLAStrategy):
+    if not isinstance(strategy, supported) or isinstance(
+        strategy, kinds.DeepSpeedStrategy | kinds.XLAStrategy
+    ):
         raise UsageError(
             f"{_CALLER} does not support {type(strategy).__name__}",
             hint='use strategy="ddp", or ModelParallelStrategy with fully_shard for FSDP2',
         )
     if _compat.spawns_processes(trainer):
-        raise UsageError(f"{_CALLER} does not support a strategy that starts processes", hint='use strategy="ddp"')
+        raise UsageError(
+            f"{_CALLER} does not support a strategy that starts processes",
+            hint='use strategy="ddp"',
+        )
 
 
 def _check_setup(trainer: Any, package: Any) -> None:
     """Check the callbacks, which include the module's own only inside ``fit``."""
     for name, hint in _REJECTED_CALLBACKS.items():
-        if any(isinstance(callback, getattr(package.callbacks, name)) for callback in trainer.callbacks):
+        if any(
+            isinstance(callback, getattr(package.callbacks, name)) for callback in trainer.callbacks
+        ):
             raise UsageError(f"{_CALLER} does not support the callback {name}", hint=hint)

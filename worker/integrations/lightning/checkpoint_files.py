@@ -16,14 +16,16 @@ from . import _compat
 from .wrapping import wrapped
 
 _REQUEUE_PREFIX = "hpc_ckpt_"
-"""Under Slurm, Lightning writes such a file before a requeue, and selects it even if the script passes no path."""
+"""Under Slurm, Lightning writes such a file before a requeue, and selects it even if the script
+passes no path.
+"""
 
 
 class CheckpointFiles:
     """Tracks which checkpoint files exist at the current step.
 
-    A failed attempt may have written files after the snapshot. ``ModelCheckpoint`` must overwrite these files when it
-    repeats the saves, instead of appending ``-v1`` to their names.
+    A failed attempt may have written files after the snapshot. ``ModelCheckpoint`` must overwrite
+    these files when it repeats the saves, instead of appending ``-v1`` to their names.
 
     Args:
         trainer: The ``Trainer``, before ``fit`` has chosen the directories.
@@ -31,7 +33,9 @@ class CheckpointFiles:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._package = trainer, _compat.package_of(trainer)
-        self._has_own_directory = {one.state_key for one in self._callbacks() if one.dirpath is not None}
+        self._has_own_directory = {
+            one.state_key for one in self._callbacks() if one.dirpath is not None
+        }
         self._paths: set[str] = set()
 
     def install(self, stack: ExitStack, *, resumes: bool) -> None:
@@ -41,28 +45,38 @@ class CheckpointFiles:
         stack.enter_context(wrapped(strategy, "remove_checkpoint", self._remove))
         # Another plugin may write asynchronously, or to another place.
         if type(strategy.checkpoint_io) is self._package.plugins.TorchCheckpointIO:
-            stack.enter_context(wrapped(strategy.checkpoint_io, "save_checkpoint", _save_atomically))
+            stack.enter_context(
+                wrapped(strategy.checkpoint_io, "save_checkpoint", _save_atomically)
+            )
         if resumes:
             for callback in self._callbacks():
                 stack.enter_context(wrapped(callback, "file_exists", self._exists))
         else:
             callbacks = self._callbacks() if self._trainer.is_global_zero else []
-            self._paths = strategy.broadcast({path for callback in callbacks for path in _existing(callback)})
+            self._paths = strategy.broadcast(
+                {path for callback in callbacks for path in _existing(callback)}
+            )
 
     def read(self) -> dict[str, Any]:
         """Return the paths of the files, and what the callbacks' own states omit."""
         return {
             "paths": self._paths,
             "directories": {one.state_key: one.dirpath for one in self._callbacks()},
-            "attributes": {one.state_key: _compat.read_checkpoint_callback(one) for one in self._callbacks()},
+            "attributes": {
+                one.state_key: _compat.read_checkpoint_callback(one) for one in self._callbacks()
+            },
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """Restore the result of :meth:`read`. It must be called before the callbacks load their own states."""
+        """Restore the result of :meth:`read`.
+
+        It must be called before the callbacks load their own states.
+        """
         self._paths = set(saved["paths"])
         for callback in self._callbacks():
             key = callback.state_key
-            # A logger chooses a new version directory in each process, and the callback would then forget its scores.
+            # A logger chooses a new version directory in each process, and the callback would then
+            # forget its scores.
             if key not in self._has_own_directory:
                 callback.dirpath = saved["directories"].get(key, callback.dirpath)
             for name, value in saved["attributes"].get(key, {}).items():
@@ -72,11 +86,15 @@ class CheckpointFiles:
         """Return whether a file is ``last.ckpt`` or the newest checkpoint in one of the Trainer's directories."""
         filesystem, local = url_to_fs(path)
         callbacks = self._callbacks()
-        directories = {_normalized(one.dirpath) for one in callbacks} | {posixpath.dirname(one) for one in self._paths}
+        directories = {_normalized(one.dirpath) for one in callbacks} | {
+            posixpath.dirname(one) for one in self._paths
+        }
         if Path(local).name.startswith(_REQUEUE_PREFIX):
             directories.add(_normalized(self._trainer.default_root_dir))
         directory = posixpath.dirname(local)
-        if os.path.realpath(directory) not in map(os.path.realpath, directories) or not filesystem.exists(local):
+        if os.path.realpath(directory) not in map(
+            os.path.realpath, directories
+        ) or not filesystem.exists(local):
             return False
         last_names = tuple(one.CHECKPOINT_NAME_LAST for one in callbacks)
         if Path(local).name.startswith(last_names):
@@ -84,14 +102,21 @@ class CheckpointFiles:
         times = {
             Path(other).name: filesystem.modified(other)
             for other in filesystem.ls(directory, detail=False)
-            if Path(other).suffix == Path(local).suffix and not Path(other).name.startswith(last_names)
+            if Path(other).suffix == Path(local).suffix
+            and not Path(other).name.startswith(last_names)
         }
         return bool(times[Path(local).name] == max(times.values()))
 
     def _callbacks(self) -> list[Any]:
-        return [one for one in self._trainer.callbacks if isinstance(one, self._package.callbacks.ModelCheckpoint)]
+        return [
+            one
+            for one in self._trainer.callbacks
+            if isinstance(one, self._package.callbacks.ModelCheckpoint)
+        ]
 
-    def _save(self, save: Callable[..., None], checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+    def _save(
+        self, save: Callable[..., None], checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any
+    ) -> None:
         save(checkpoint, filepath, *args, **kwargs)
         self._paths.add(_normalized(filepath))
 
@@ -114,8 +139,13 @@ def _existing(callback: Any) -> Iterable[str]:
     return [path for path in paths if path.endswith(callback.FILE_EXTENSION)]
 
 
-def _save_atomically(save: Callable[..., None], checkpoint: Any, path: Any, *args: Any, **kwargs: Any) -> None:
-    """Lightning moves a file from the temporary directory. Between file systems, a kill can interrupt that move."""
+def _save_atomically(
+    save: Callable[..., None], checkpoint: Any, path: Any, *args: Any, **kwargs: Any
+) -> None:
+    """Lightning moves a file from the temporary directory.
+
+    Between file systems, a kill can interrupt that move.
+    """
     filesystem, local = url_to_fs(os.fspath(path))
     if not isinstance(filesystem, LocalFileSystem):
         save(checkpoint, path, *args, **kwargs)

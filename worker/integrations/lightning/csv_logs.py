@@ -18,17 +18,20 @@ from .wrapping import wrapped
 class CsvLogs:
     """Saves the rows of each ``CSVLogger`` as part of the state.
 
-    The logger buffers rows in memory, and deletes its file when a new process first uses it, possibly before ``fit``.
+    The logger buffers rows in memory, and deletes its file when a new process first uses it,
+    possibly before ``fit``.
 
     Args:
         trainer: The ``Trainer``.
-        is_resuming: Returns whether the Trainer is repeating hooks whose rows have already been saved.
+        is_resuming: Returns whether the Trainer is repeating hooks whose rows have already been
+            saved.
     """
 
     def __init__(self, trainer: Any, is_resuming: Callable[[], bool]) -> None:
         self._trainer = trainer
         self._is_resuming = is_resuming
-        self._logs: list[bytearray] = []  # Each row is encoded once, so that a snapshot only copies bytes.
+        # Each row is encoded once, so that a snapshot only copies bytes.
+        self._logs: list[bytearray] = []
 
     def install(self, stack: ExitStack, saved: Sequence[npt.NDArray[np.uint8]]) -> None:
         """Write the rows that :meth:`read` has returned, and record new rows until ``stack`` is closed."""
@@ -42,13 +45,17 @@ class CsvLogs:
             writer.metrics.extend(map(json.loads, log.splitlines()))
             writer.save()
             self._logs.append(log)
-            stack.enter_context(wrapped(writer, "log_metrics", functools.partial(self._record, writer, log)))
+            stack.enter_context(
+                wrapped(writer, "log_metrics", functools.partial(self._record, writer, log))
+            )
 
     def read(self) -> list[npt.NDArray[np.uint8]]:
         """Return the rows of each logger."""
         return [np.frombuffer(log.copy(), np.uint8) for log in self._logs]
 
-    def _record(self, writer: Any, log: bytearray, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def _record(
+        self, writer: Any, log: bytearray, original: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
         if not self._is_resuming():
             original(*args, **kwargs)
             log.extend(json.dumps(writer.metrics[-1], default=str).encode() + b"\n")

@@ -1,7 +1,8 @@
 """Follows one call of ``Trainer.fit``, reports its steps to ``State``, and returns it to the saved batch.
 
-Lightning's own logic for restarts is never used. A resumed ``fit`` starts the saved epoch as a new one, including its
-hooks. Directly before the first batch, the whole state is restored, which undoes the effects of those hooks.
+Lightning's own logic for restarts is never used. A resumed ``fit`` starts the saved epoch as a new
+one, including its hooks. Directly before the first batch, the whole state is restored, which undoes
+the effects of those hooks.
 """
 
 from __future__ import annotations
@@ -43,18 +44,22 @@ _FIXED_LOG_DIRECTORY = (
 
 class _Phase(enum.Enum):
     STARTING = enum.auto()  # A new run has not opened its loader yet.
-    BEFORE_FIRST_EPOCH = enum.auto()  # Lightning opens the loader before it calls the hooks of the first epoch.
+    # Lightning opens the loader before it calls the hooks of the first epoch.
+    BEFORE_FIRST_EPOCH = enum.auto()
     RESUMING = enum.auto()  # The saved batch has not been reached yet.
     TRAINING = enum.auto()
 
 
 class Fit:
-    """Wraps methods of one ``Trainer`` for one call of ``fit``. Each wrapper first receives the original method.
+    """Wraps methods of one ``Trainer`` for one call of ``fit``.
+
+    Each wrapper first receives the original method.
 
     Args:
         trainer: The ``Trainer``.
         handle: Its ``State``.
-        check: Raises an exception if a setting is not supported. It is called after the ``setup`` hooks.
+        check: Raises an exception if a setting is not supported. It is called after the ``setup``
+            hooks.
         declared_world_size: See :class:`BatchSettings`.
         replay: Whether a resume loads the consumed batches again.
     """
@@ -70,13 +75,17 @@ class Fit:
         *,
         replay: bool,
     ) -> None:
-        self._trainer, self._handle, self._check, self._replay = trainer, handle, check, replay
+        self._trainer = trainer
+        self._handle = handle
+        self._check = check
+        self._replay = replay
         self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
         self._has_saved_state = False
         self._sampler_epoch: int | None = None
-        self._initial_path: str | None = None  # Lightning's own checkpoint from which the run began.
+        # Lightning's own checkpoint from which the run began.
+        self._initial_path: str | None = None
         self._requested = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
@@ -93,20 +102,35 @@ class Fit:
         """Wrap the methods in this context."""
         with self._stack as stack:
             stack.enter_context(wrapped(self._trainer.strategy, "setup", self._setup))
-            stack.enter_context(wrapped(self._trainer.strategy, "setup_environment", self._setup_environment))
-            stack.enter_context(wrapped(self._trainer.strategy, "setup_optimizers", self._setup_optimizers))
-            stack.enter_context(wrapped(self._trainer.strategy, "training_step", self._metrics.training_step))
+            stack.enter_context(
+                wrapped(self._trainer.strategy, "setup_environment", self._setup_environment)
+            )
+            stack.enter_context(
+                wrapped(self._trainer.strategy, "setup_optimizers", self._setup_optimizers)
+            )
+            stack.enter_context(
+                wrapped(self._trainer.strategy, "training_step", self._metrics.training_step)
+            )
             for name, path in _compat.METHODS.items():
-                stack.enter_context(wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}")))
+                stack.enter_context(
+                    wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}"))
+                )
             yield
             if self._started is not None:
-                self._started.stop_early()  # Lightning skips its loop if the limits leave nothing to train.
+                # Lightning skips its loop if the limits leave nothing to train.
+                self._started.stop_early()
 
     def _loops(self) -> TrainerLoops:
-        """Look for a saved state on the first call. A script can make Lightning open the loader during the setup."""
+        """Look for a saved state on the first call.
+
+        A script can make Lightning open the loader during the setup.
+        """
         if self._started is None:
-            self._handle.skip_restore_check("trainer")  # Lightning's hooks need not load everything that they save.
-            self._started = self._handle.start(model=self._trainer.strategy.model, trainer=self._state)
+            # Lightning's hooks need not load everything that they save.
+            self._handle.skip_restore_check("trainer")
+            self._started = self._handle.start(
+                model=self._trainer.strategy.model, trainer=self._state
+            )
             self._stack.callback(self._started.close)
             if self._started.restore_counters(()):
                 self._phase = _Phase.RESUMING
@@ -121,26 +145,40 @@ class Fit:
         if cli is None:
             return
         for callback in self._trainer.callbacks:
-            if not isinstance(callback, cli.SaveConfigCallback) or callback.overwrite or not callback.save_to_log_dir:
+            if (
+                not isinstance(callback, cli.SaveConfigCallback)
+                or callback.overwrite
+                or not callback.save_to_log_dir
+            ):
                 continue
             if self._has_saved_state:
-                callback.overwrite = True  # It would take this run's config.yaml for that of another run.
+                # It would take this run's config.yaml for that of another run.
+                callback.overwrite = True
             elif self._trainer.is_global_zero and not callback.already_saved:
-                report(_FIXED_LOG_DIRECTORY)  # An existing file may protect the results of another run.
+                # An existing file may protect the results of another run.
+                report(_FIXED_LOG_DIRECTORY)
 
     def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
         if self._settings.is_resized and self._has_saved_state:
-            # A scheduler may depend on the accumulation, which in turn depends on the loader's batch size.
+            # A scheduler may depend on the accumulation, which in turn depends on the loader's
+            # batch size.
             _compat.create_training_loader(trainer)
         original(trainer)
 
-    def _load_checkpoint(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+    def _load_checkpoint(
+        self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
         """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
-        self._requested = RequestedCheckpoint("ckpt_path", os.fspath(path) if path else None, self._has_saved_state)
+        self._requested = RequestedCheckpoint(
+            "ckpt_path", os.fspath(path) if path else None, self._has_saved_state
+        )
         self._initial_path = self._requested.path
         if self._has_saved_state and path:
-            # The checkpoint would replace the counters of an earlier `fit`, with which Lightning might skip its loop.
-            _compat.load_counters(self._trainer, _compat.zeroed(_compat.read_counters(self._trainer)))
+            # The checkpoint would replace the counters of an earlier `fit`, with which Lightning
+            # might skip its loop.
+            _compat.load_counters(
+                self._trainer, _compat.zeroed(_compat.read_counters(self._trainer))
+            )
         original(None if self._has_saved_state else path, *args, **kwargs)
 
     def _check_requested_checkpoint(self) -> None:
@@ -151,11 +189,15 @@ class Fit:
         self._initial_path = self._state.saved["position"]["initial_path"]
         if path is not None and self._trainer.is_global_zero:
             is_latest = self._files.is_latest(path)
-            self._requested.check_resume(self._initial_path, is_latest=is_latest, report=self._loops().report)
+            self._requested.check_resume(
+                self._initial_path, is_latest=is_latest, report=self._loops().report
+            )
 
     def _declare_held_modules(self) -> None:
         owners = self._state.owners_of_modules()
-        held = HeldModules(owners, self._handle.declared_items, self._warn, self._loops().report_difference)
+        held = HeldModules(
+            owners, self._handle.declared_items, self._warn, self._loops().report_difference
+        )
         self._handle.declare(held_modules=held)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
 
@@ -163,7 +205,10 @@ class Fit:
         self._check()
         original(trainer)
         self._optimizers = list(trainer.optimizers)
-        optimizers = {f"optimizer_{index}" if index else "optimizer": one for index, one in enumerate(self._optimizers)}
+        optimizers = {
+            f"optimizer_{index}" if index else "optimizer": one
+            for index, one in enumerate(self._optimizers)
+        }
         self._handle.declare(model=trainer.strategy.model, **optimizers)
         resumes = self._loops().restore_counters(["trainer"])
         self._files.install(self._stack, resumes=resumes)
@@ -171,12 +216,21 @@ class Fit:
         if resumes:
             self._state.load_callbacks()
         if trainer.reload_dataloaders_every_n_epochs > 1:
-            self._warn("with reload_dataloaders_every_n_epochs > 1, a resume creates the loaders in a later epoch")
+            self._warn(
+                "with reload_dataloaders_every_n_epochs > 1, a resume creates the loaders in a "
+                "later epoch"
+            )
         if not trainer.lightning_module.strict_loading:
-            self._warn("strict_loading=False is ignored, so state_dict() must return all parameters and buffers")
+            self._warn(
+                "strict_loading=False is ignored, so state_dict() must return all parameters and "
+                "buffers"
+            )
 
     def _register_signal_handlers(self, original: Callable[[], None]) -> None:
-        """Keep the previous SIGTERM handler. Lightning's blocks in a collective, and then exits as after a success."""
+        """Keep the previous SIGTERM handler.
+
+        Lightning's blocks in a collective, and then exits as after a success.
+        """
         previous = signal.getsignal(signal.SIGTERM)
         original()
         if previous is not None and signal.getsignal(signal.SIGTERM) is not previous:
@@ -189,13 +243,19 @@ class Fit:
             if loaders:
                 raise UsageError(
                     "reknit.lightning.attach supports only one training loader",
-                    hint="combine the datasets in one loader, for example with StackDataset or ConcatDataset",
+                    hint=(
+                        "combine the datasets in one loader, for example with StackDataset or "
+                        "ConcatDataset"
+                    ),
                 )
             loaders.append(process(loader))
             self._settings.adapt_to(loaders[0])
             return _Intercepted(loaders[0], self._open)
 
-        with wrapped(self._trainer.strategy, "process_dataloader", intercept), self._settings.creating_loader():
+        with (
+            wrapped(self._trainer.strategy, "process_dataloader", intercept),
+            self._settings.creating_loader(),
+        ):
             original()
         if loaders:
             _compat.set_training_loader(self._trainer, loaders[0])
@@ -207,15 +267,20 @@ class Fit:
             original()
             self._declare_held_modules()
             return
-        counters, has_ended = self._state.saved["counters"], self._state.saved["position"]["has_ended"]
-        _compat.load_counters(self._trainer, counters if has_ended else _compat.before_epoch(counters))
+        counters = self._state.saved["counters"]
+        has_ended = self._state.saved["position"]["has_ended"]
+        _compat.load_counters(
+            self._trainer, counters if has_ended else _compat.before_epoch(counters)
+        )
         original()
         self._declare_held_modules()
         self._loops().start(())
         if has_ended:
             self._finish_resume(counters)
             if self._trainer.should_stop and not self._loops().is_skipped:
-                self._loops().report("no further step runs, because the saved run had ended with trainer.should_stop")
+                self._loops().report(
+                    "no further step runs, because the saved run had ended with trainer.should_stop"
+                )
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
         loops = self._loops()
@@ -233,7 +298,8 @@ class Fit:
     def _start_batches(self, original: Callable[[Any], None], fetcher: Any) -> None:
         if _compat.prefetched_batches(fetcher) is None:
             raise UsageError(
-                "reknit.lightning.attach does not support a training_step that takes dataloader_iter",
+                "reknit.lightning.attach does not support a training_step that takes "
+                "dataloader_iter",
                 hint="let training_step take a batch",
             )
         self._settings.check_accumulation()
@@ -249,7 +315,8 @@ class Fit:
             self._loops().mark_first_batch()
 
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
-        # A step is counted only here, when its validation and its saves are complete, and another batch follows.
+        # A step is counted only here, when its validation and its saves are complete, and another
+        # batch follows.
         trainer = self._trainer
         self._metrics.report_new()
         self._settings.check_accumulation()
@@ -258,10 +325,16 @@ class Fit:
         if self._has_uncounted_batch and started % trainer.accumulate_grad_batches == 0:
             if trainer.optimizers != self._optimizers:
                 raise UsageError(
-                    "reknit.lightning.attach does not support replacing the optimizers during training",
-                    hint="create all optimizers in configure_optimizers, or call fit once for each stage",
+                    "reknit.lightning.attach does not support replacing the optimizers during "
+                    "training",
+                    hint=(
+                        "create all optimizers in configure_optimizers, or call fit once for "
+                        "each stage"
+                    ),
                 )
-            self._loops().step_completed(irregular=not started, remaining_steps=self._remaining_steps(started))
+            self._loops().step_completed(
+                irregular=not started, remaining_steps=self._remaining_steps(started)
+            )
         self._has_uncounted_batch = True
         self._loops().start_step()
         original(fetcher)
@@ -272,8 +345,14 @@ class Fit:
         limits = []
         if trainer.max_steps >= 0:
             limits.append(int(trainer.max_steps - trainer.global_step))
-        if trainer.max_epochs is not None and trainer.max_epochs >= 0 and isinstance(trainer.num_training_batches, int):
-            batches = (trainer.max_epochs - trainer.current_epoch) * trainer.num_training_batches - started_batches
+        if (
+            trainer.max_epochs is not None
+            and trainer.max_epochs >= 0
+            and isinstance(trainer.num_training_batches, int)
+        ):
+            batches = (
+                trainer.max_epochs - trainer.current_epoch
+            ) * trainer.num_training_batches - started_batches
             limits.append(int(batches // trainer.accumulate_grad_batches))
         return min(limits, default=None)
 
@@ -289,7 +368,9 @@ class Fit:
         original()
 
     @contextmanager
-    def _intercepting(self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]) -> Iterator[None]:
+    def _intercepting(
+        self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]
+    ) -> Iterator[None]:
         _compat.set_training_loader(self._trainer, _Intercepted(loader, open_loader))
         try:
             yield
@@ -300,7 +381,8 @@ class Fit:
         """Return the iterator that Lightning has requested, or an empty one if a resume is going to replace it."""
         loops = self._loops()
         if self._phase is _Phase.RESUMING:
-            # An empty loader draws the same seed, so that the following hooks get the same random numbers as before.
+            # An empty loader draws the same seed, so that the following hooks get the same random
+            # numbers as before.
             empty: Any = []
             draws_globally = isinstance(loader, DataLoader) and loader.generator is None
             return iter(DataLoader(empty) if draws_globally else empty)
@@ -315,7 +397,9 @@ class Fit:
         self._samples_per_batch = samples_per_batch(self._trainer, loader)
         sampler = _prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
-        return self._loops().open_batches(loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None)
+        return self._loops().open_batches(
+            loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
+        )
 
     def _position(self) -> dict[str, Any]:
         prefetched = None if self._fetcher is None else _compat.prefetched_batches(self._fetcher)
@@ -332,12 +416,16 @@ class Fit:
     def _resume(self, loader: Any) -> None:
         position = self._state.saved["position"]
         counters = self._converted_counters(loader)
-        if (sampler := _prefetched_sampler(loader)) is not None and position["sampler_epoch"] is not None:
-            # After loading its own checkpoint, Lightning starts the workers before it sets the sampler's epoch.
+        if (sampler := _prefetched_sampler(loader)) is not None and position[
+            "sampler_epoch"
+        ] is not None:
+            # After loading its own checkpoint, Lightning starts the workers before it sets the
+            # sampler's epoch.
             sampler.set_epoch(position["sampler_epoch"])
         for one in _compat.validation_loaders(self._trainer) if position["has_validated"] else ():
             if getattr(one, "persistent_workers", False):
-                iter(one)  # Only the first iterator of such a loader draws a seed from the global generator.
+                # Only the first iterator of such a loader draws a seed from the global generator.
+                iter(one)
         prefetched = () if self._loops().is_resized else position["prefetched_batches"]
         rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
         with self._intercepting(loader, lambda _: rest):
@@ -346,18 +434,26 @@ class Fit:
         _compat.skip_fetched(self._fetcher, _compat.started_batches(self._trainer))
 
     def _converted_counters(self, loader: Any) -> dict[str, Any]:
-        """Return the saved counters, in batches of the current size. The global batch size must be unchanged."""
+        """Return the saved counters, in batches of the current size.
+
+        The global batch size must be unchanged.
+        """
         counters: dict[str, Any] = self._state.saved["counters"]
         position = self._state.saved["position"]
-        before, now = position["samples_per_batch"], samples_per_batch(self._trainer, loader)
+        before = position["samples_per_batch"]
+        now = samples_per_batch(self._trainer, loader)
         if not before or before == now:
             return counters
-        global_batch, accumulation = before * position["accumulation"], self._trainer.accumulate_grad_batches
+        global_batch = before * position["accumulation"]
+        accumulation = self._trainer.accumulate_grad_batches
         if now * accumulation != global_batch:
             raise UsageError(
-                f"the global batch size would change from {global_batch} to {now * accumulation} samples",
-                hint="restore the previous batch size and accumulation, or start a new run with --init-from; no "
-                "state was lost",
+                f"the global batch size would change from {global_batch} to {now * accumulation} "
+                "samples",
+                hint=(
+                    "restore the previous batch size and accumulation, or start a new run with "
+                    "--init-from; no state was lost"
+                ),
             )
         return _compat.scale_batches(counters, before, now)
 
@@ -373,7 +469,11 @@ class Fit:
 
 def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
     """Return the sampler of a loader with worker processes, which shuffles as soon as the iterator is created."""
-    if isinstance(loader, DataLoader) and loader.num_workers and isinstance(loader.sampler, DistributedSampler):
+    if (
+        isinstance(loader, DataLoader)
+        and loader.num_workers
+        and isinstance(loader.sampler, DistributedSampler)
+    ):
         return loader.sampler
     return None
 

@@ -27,8 +27,12 @@ class MetricReporter:
     def report_new(self) -> None:
         """Report the metrics that Lightning has computed since the previous call.
 
-        The first call reports nothing, because its values come from the sanity check or from a restored state.
+        The first call reports nothing, because its values come from the sanity check or from a
+        restored state.
         """
-        before, self._seen = self._seen, _compat.computed_metrics(self._trainer)
+        before = self._seen
+        self._seen = _compat.computed_metrics(self._trainer)
         if before is not None:
-            log_scalars({name: value for name, value in self._seen.items() if value is not before.get(name)})
+            log_scalars(
+                {name: value for name, value in self._seen.items() if value is not before.get(name)}
+            )

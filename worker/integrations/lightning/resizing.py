@@ -1,4 +1,7 @@
-"""Converts the settings of a ``Trainer`` that count batches to the current world size. See docs/design/resizing.md."""
+"""Converts the settings of a ``Trainer`` that count batches to the current world size.
+
+See docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -30,25 +33,32 @@ class BatchSettings:
     Args:
         trainer: The ``Trainer``, before its ``setup`` hooks.
         handle: Its ``State``, which has read the saved plan of the training.
-        declared_world_size: The world size that the script's ``num_nodes`` and ``devices`` describe, if it differs.
+        declared_world_size: The world size that the script's ``num_nodes`` and ``devices``
+            describe, if it differs.
     """
 
     _plan: BatchPlan
     _script: BatchPlan
 
-    def __init__(self, trainer: Any, handle: TrainerHandle, declared_world_size: int | None) -> None:
+    def __init__(
+        self, trainer: Any, handle: TrainerHandle, declared_world_size: int | None
+    ) -> None:
         self._trainer = trainer
         planner = handle.batch_planner
         self._planner = planner
         self._is_resizable = bool(handle.resizable)
         self._declared_world_size = declared_world_size
-        self._replaced: dict[str, tuple[Any, Any]] = {}  # The script's value of a setting, and its replacement.
+        # The script's value of a setting, and its replacement.
+        self._replaced: dict[str, tuple[Any, Any]] = {}
         self._constraints = Constraints()
         self._has_batch_size = False
         self._accumulation: int | None = None  # `None` until the first loader exists.
-        self._planned_batches: int | None = None  # The length of an epoch at the world size of the plan.
-        self._planned_interval: int | None = None  # The validation interval at that size, if it needs a conversion.
-        # The `setup` hooks may compute a schedule from the accumulation, but the batch size is only known after them.
+        # The length of an epoch at the world size of the plan.
+        self._planned_batches: int | None = None
+        # The validation interval at that size, if it needs a conversion.
+        self._planned_interval: int | None = None
+        # The `setup` hooks may compute a schedule from the accumulation, but the batch size is only
+        # known after them.
         script = self._read_script(1 if planner.saved is None else planner.saved.micro_batch_size)
         plan = planner.choose(script, declared_world_size)
         self.is_resized = plan.world_size != script.world_size
@@ -69,7 +79,10 @@ class BatchSettings:
         self._restore(_INTERVAL)
 
     def adapt_to(self, loader: Any) -> None:
-        """Convert the settings for a new training loader. At an unusable world size, this ends the attempt."""
+        """Convert the settings for a new training loader.
+
+        At an unusable world size, this ends the attempt.
+        """
         self._restore(_LIMIT)
         if self._accumulation is None:
             self._restore(_ACCUMULATION)
@@ -93,7 +106,8 @@ class BatchSettings:
             self._replace(_LIMIT, math.ceil(samples / self._script.samples_per_batch))
         self._planned_interval = self._validation_interval()
         if self._planned_interval is not None:
-            self._replace(_INTERVAL, 1)  # Lightning would reject an interval that exceeds the shorter epoch.
+            # Lightning would reject an interval that exceeds the shorter epoch.
+            self._replace(_INTERVAL, 1)
 
     def start_training(self) -> None:
         """Report the usable sizes again, now that the schedulers exist."""
@@ -102,7 +116,10 @@ class BatchSettings:
 
     def check_accumulation(self) -> None:
         """Restrict the job to the world size of the plan once the script has assigned another accumulation."""
-        if self._trainer.accumulate_grad_batches != self._accumulation and self._constraints.fixed_size is None:
+        if (
+            self._trainer.accumulate_grad_batches != self._accumulation
+            and self._constraints.fixed_size is None
+        ):
             self._report(fixed_size=_CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
@@ -112,13 +129,16 @@ class BatchSettings:
         trainer = self._trainer
         started = _compat.started_batches(trainer)
         spans_epochs = trainer.check_val_every_n_epoch is None
-        epoch_length = self._planned_batches if math.isfinite(trainer.num_training_batches) else None
+        epoch_length = (
+            self._planned_batches if math.isfinite(trainer.num_training_batches) else None
+        )
         if spans_epochs and epoch_length is None:
             started = _compat.total_started_batches(trainer)
         before = self._to_planned(started)
         after = self._to_planned(started + 1)
         if epoch_length is not None:
-            if started + 1 == trainer.num_training_batches:  # The padding of the last batch depends on the world size.
+            # The padding of the last batch depends on the world size.
+            if started + 1 == trainer.num_training_batches:
                 after = epoch_length
             if spans_epochs:
                 before += trainer.current_epoch * epoch_length
@@ -128,7 +148,9 @@ class BatchSettings:
 
     def _report(self, **changes: Any) -> int:
         reason = self._fixed_accumulation_reason()
-        self._constraints = dataclasses.replace(self._constraints, fixed_accumulation=reason, **changes)
+        self._constraints = dataclasses.replace(
+            self._constraints, fixed_accumulation=reason, **changes
+        )
         return self._planner.apply(self._plan, self._script, self._constraints)
 
     def _fixed_size_reason(self, loader: Any) -> str | None:
@@ -136,29 +158,54 @@ class BatchSettings:
         package = _compat.package_of(trainer)
         if isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy):
             return 'the strategy of the Trainer is for a single device; pass strategy="ddp" to permit a resize'
-        if any(isinstance(one, package.callbacks.GradientAccumulationScheduler) for one in trainer.callbacks):
+        if any(
+            isinstance(one, package.callbacks.GradientAccumulationScheduler)
+            for one in trainer.callbacks
+        ):
             return _CHANGING_ACCUMULATION
-        if skipping.is_indexed(loader) and not self._is_resizable and not skipping.can_redistribute(loader):
-            return "the training loader is not a DataLoader with a batch_size and a plain DistributedSampler"
+        if (
+            skipping.is_indexed(loader)
+            and not self._is_resizable
+            and not skipping.can_redistribute(loader)
+        ):
+            return (
+                "the training loader is not a DataLoader with a batch_size and a plain "
+                "DistributedSampler"
+            )
         return None
 
     def _fixed_accumulation_reason(self) -> str | None:
         if not self._trainer.lightning_module.automatic_optimization:
-            return "Lightning cannot accumulate gradients with manual optimization, so the global batch would change"
+            return (
+                "Lightning cannot accumulate gradients with manual optimization, so the global "
+                "batch would change"
+            )
         if not self._has_batch_size and declared_batch() is None:
             return (
-                "the training loader has no batch_size, so reknit cannot determine the global batch (to declare it, "
-                "pass the result of reknit.accumulation_steps() as accumulate_grad_batches)"
+                "the training loader has no batch_size, so reknit cannot determine the global "
+                "batch (to declare it, pass the result of reknit.accumulation_steps() as "
+                "accumulate_grad_batches)"
             )
-        if any(one.interval == "step" and one.frequency != 1 for one in self._trainer.lr_scheduler_configs):
-            return "the frequency of a learning rate scheduler counts batches, so the schedule would change"
+        if any(
+            one.interval == "step" and one.frequency != 1
+            for one in self._trainer.lr_scheduler_configs
+        ):
+            return (
+                "the frequency of a learning rate scheduler counts batches, so the schedule "
+                "would change"
+            )
         return None
 
     def _read_script(self, micro_batch_size: int) -> BatchPlan:
         trainer = self._trainer
-        counts = {name: value for name in (_LIMIT, _INTERVAL) if isinstance(value := getattr(trainer, name, None), int)}
+        counts = {
+            name: value
+            for name in (_LIMIT, _INTERVAL)
+            if isinstance(value := getattr(trainer, name, None), int)
+        }
         model_parallel = max(1, trainer.world_size // _replicas(trainer))
-        accumulation = int(trainer.accumulate_grad_batches)  # Lightning also accepts 4.0 or a NumPy integer.
+        # Lightning also accepts 4.0 or a NumPy integer.
+        accumulation = int(trainer.accumulate_grad_batches)
         return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
 
     def _is_converted_by_script(self, name: str) -> bool:
@@ -177,7 +224,9 @@ class BatchSettings:
         replicas = plan.world_size // plan.model_parallel_size
         share = _divide(len(loader.sampler.dataset), replicas, drop_last=loader.sampler.drop_last)
         # A reloaded loader may have another batch size than the first one.
-        batch_size = max(1, loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size)
+        batch_size = max(
+            1, loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size
+        )
         return _divide(share, batch_size, drop_last=loader.drop_last)
 
     def _limited(self, length: int | None) -> int | None:
@@ -205,12 +254,16 @@ class BatchSettings:
     def _restore(self, name: str) -> None:
         if name in self._replaced:
             original, replacement = self._replaced.pop(name)
-            if getattr(self._trainer, name) == replacement:  # Otherwise, the script has assigned a new value.
+            # Otherwise, the script has assigned a new value.
+            if getattr(self._trainer, name) == replacement:
                 setattr(self._trainer, name, original)
 
 
 def samples_per_batch(trainer: Any, loader: Any) -> int:
-    """Return the number of samples in one batch of all ranks. A batch of unknown size counts as one sample."""
+    """Return the number of samples in one batch of all ranks.
+
+    A batch of unknown size counts as one sample.
+    """
     return _batch_size(loader) * _replicas(trainer)
 
 

@@ -26,14 +26,20 @@ def match_world_size(trainer: Any) -> int | None:
     declared = int((data_parallel or trainer.num_nodes) * (tensor_parallel or trainer.num_devices))
     if declared == world_size or world_size % devices:
         return None
-    is_deliberate = trainer.num_nodes > 1 or data_parallel is not None  # One node is only Lightning's default.
+    # One node is only Lightning's default.
+    is_deliberate = trainer.num_nodes > 1 or data_parallel is not None
     _compat.set_num_nodes(strategy, world_size // devices, devices)
     if devices > trainer.num_devices:
-        strategy.parallel_devices = trainer.accelerator.get_parallel_devices(trainer.accelerator.parse_devices(devices))
+        strategy.parallel_devices = trainer.accelerator.get_parallel_devices(
+            trainer.accelerator.parse_devices(devices)
+        )
     else:
         strategy.parallel_devices = strategy.parallel_devices[:devices]
     if has_mesh:
         _compat.set_data_parallel_size(strategy, world_size // (tensor_parallel or devices))
     if trainer.is_global_zero:
-        report(f"set the Trainer's num_nodes to {trainer.num_nodes} and its devices to {devices}, to match the job")
+        report(
+            f"set the Trainer's num_nodes to {trainer.num_nodes} and its devices to {devices}, to "
+            "match the job"
+        )
     return declared if is_deliberate else None

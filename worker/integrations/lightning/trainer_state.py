@@ -17,7 +17,8 @@ from .csv_logs import CsvLogs
 class TrainerState:
     """The item ``trainer`` of the ``State``.
 
-    Its parts must be restored at different points of ``fit``, so ``load_state_dict()`` only keeps them in ``saved``.
+    Its parts must be restored at different points of ``fit``, so ``load_state_dict()`` only keeps
+    them in ``saved``.
 
     Args:
         trainer: The ``Trainer``.
@@ -35,17 +36,26 @@ class TrainerState:
         position: Callable[[], dict[str, Any]],
         warn: Callable[[str], None],
     ) -> None:
-        self._trainer, self._files, self._position, self._warn = trainer, files, position, warn
+        self._trainer = trainer
+        self._files = files
+        self._position = position
+        self._warn = warn
         self._logs = logs
         self._package = _compat.package_of(trainer)
         self.saved: dict[str, Any] = {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the current state, which refers to live tensors."""
-        trainer, metrics = self._trainer, self._metrics()
-        results, omitted = _compat.read_results(trainer, {id(metric): name for name, metric in metrics.items()})
+        trainer = self._trainer
+        metrics = self._metrics()
+        results, omitted = _compat.read_results(
+            trainer, {id(metric): name for name, metric in metrics.items()}
+        )
         for name in omitted:
-            self._warn(f"{name} is logged with sync_dist_group, or is not a submodule, so its epoch value is not saved")
+            self._warn(
+                f"{name} is logged with sync_dist_group, or is not a submodule, so its epoch "
+                "value is not saved"
+            )
         state = {
             "position": self._position(),
             "counters": _compat.read_counters(trainer),
@@ -55,8 +65,12 @@ class TrainerState:
             "metrics": {name: _compat.read_metric(metric) for name, metric in metrics.items()},
             "files": self._files.read(),
             "csv_logs": self._logs.read(),
-            "callbacks": {one.state_key: state for one in trainer.callbacks if (state := one.state_dict())},
-            "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+            "callbacks": {
+                one.state_key: state for one in trainer.callbacks if (state := one.state_dict())
+            },
+            "lr_schedulers": [
+                config.scheduler.state_dict() for config in trainer.lr_scheduler_configs
+            ],
             "precision": trainer.precision_plugin.state_dict(),
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
         }
@@ -75,7 +89,8 @@ class TrainerState:
 
     def load_objects(self) -> None:
         """Restore everything that has ``load_state_dict()`` or ``on_load_checkpoint()``, after the model."""
-        trainer, saved = self._trainer, self.saved
+        trainer = self._trainer
+        saved = self.saved
         self._call_load_hooks()
         self.load_callbacks()
         for config, state in zip(trainer.lr_scheduler_configs, saved["lr_schedulers"], strict=True):
@@ -87,13 +102,15 @@ class TrainerState:
 
     def load_all(self, counters: Mapping[str, Any]) -> None:
         """Restore the whole state with the given counters, and release the saved copy."""
-        trainer, saved = self._trainer, self.saved
+        trainer = self._trainer
+        saved = self.saved
         _compat.load_counters(trainer, counters)
         self.load_objects()
         _compat.load_attributes(trainer, saved["attributes"])
         trainer.should_stop = saved["should_stop"]
         for name, metric in self._metrics().items():
-            # The metrics of a collection may share tensors, but a new collection would update each of them.
+            # The metrics of a collection may share tensors, but a new collection would update each
+            # of them.
             for attribute, value in copy.deepcopy(saved["metrics"].get(name, {})).items():
                 setattr(metric, attribute, value)
         _compat.load_results(trainer, saved["results"])
@@ -106,7 +123,8 @@ class TrainerState:
         stateless = (
             one
             for one in trainer.callbacks
-            if id(one) not in with_hooks and type(one).state_dict is self._package.Callback.state_dict
+            if id(one) not in with_hooks
+            and type(one).state_dict is self._package.Callback.state_dict
         )
         return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
 
@@ -115,16 +133,25 @@ class TrainerState:
         modules = dict(self._trainer.lightning_module.named_modules())
         for module in modules.values():
             if isinstance(module, torchmetrics.MetricCollection):
-                module.values(copy_state=False)  # A collection updates only one metric of a group until it is read.
-        return {name: module for name, module in modules.items() if isinstance(module, torchmetrics.Metric)}
+                # A collection updates only one metric of a group until it is read.
+                module.values(copy_state=False)
+        return {
+            name: module
+            for name, module in modules.items()
+            if isinstance(module, torchmetrics.Metric)
+        }
 
     def _objects_with_hooks(self) -> list[tuple[Any, tuple[Any, ...]]]:
         """Return the objects that load from a checkpoint, each with the first arguments of its hooks.
 
-        An object that only overrides ``on_save_checkpoint`` has nothing to restore, and its hook may write files.
+        An object that only overrides ``on_save_checkpoint`` has nothing to restore, and its hook
+        may write files.
         """
-        trainer, module = self._trainer, self._trainer.lightning_module
-        candidates = [(callback, self._package.Callback, (trainer, module)) for callback in trainer.callbacks]
+        trainer = self._trainer
+        module = self._trainer.lightning_module
+        candidates = [
+            (callback, self._package.Callback, (trainer, module)) for callback in trainer.callbacks
+        ]
         return [
             (owner, arguments)
             for owner, base, arguments in [*candidates, (module, self._package.LightningModule, ())]
@@ -132,7 +159,10 @@ class TrainerState:
         ]
 
     def _checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the usual entries of a checkpoint. Unlike in ``Trainer.save_checkpoint``, no tensor is copied."""
+        """Return the usual entries of a checkpoint.
+
+        Unlike in ``Trainer.save_checkpoint``, no tensor is copied.
+        """
         trainer = self._trainer
         return {
             "epoch": trainer.current_epoch,
@@ -154,8 +184,14 @@ class TrainerState:
         checkpoint = dict(usual)
         for owner, arguments in objects:
             owner.on_save_checkpoint(*arguments, checkpoint)
-        replaced = {key: one for key, one in checkpoint.get("state_dict", {}).items() if one is not weights.get(key)}
-        return {key: value for key, value in checkpoint.items() if key not in usual} | {"state_dict": replaced}
+        replaced = {
+            key: one
+            for key, one in checkpoint.get("state_dict", {}).items()
+            if one is not weights.get(key)
+        }
+        return {key: value for key, value in checkpoint.items() if key not in usual} | {
+            "state_dict": replaced
+        }
 
     def _call_load_hooks(self) -> None:
         if not (added := self.saved["hooks"]):

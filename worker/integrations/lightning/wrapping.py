@@ -11,7 +11,8 @@ from typing import Any
 @contextmanager
 def wrapped(owner: object, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
     """Make a method call ``wrapper`` in this context, with the original method as its first argument."""
-    original, is_own = getattr(owner, name), name in vars(owner)
+    original = getattr(owner, name)
+    is_own = name in vars(owner)
     setattr(owner, name, functools.partial(wrapper, original))
     try:
         yield

@@ -1,1 +1,4 @@
-"""Saves and resumes a ``Trainer`` of transformers with ``State``. See docs/design/transformers.md."""
+"""Saves and resumes a ``Trainer`` of transformers with ``State``.
+
+See docs/design/transformers.md.
+"""

@@ -30,7 +30,8 @@ _SIGNATURES = {
     "get_sp_size": {"self"},
 }
 _LOSS_ATTRIBUTES = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged")
-_START_ATTRIBUTES = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Older versions lack these.
+# Older versions lack these.
+_START_ATTRIBUTES = ("_initial_global_step", "_initial_num_input_tokens_seen")
 _TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
 _TRL_ENTROPY_ATTRIBUTES = ("entropy_coef", "_last_world_entropy")
 _TRL_BUFFER_PREFIX = "_buffered_"
@@ -69,8 +70,9 @@ def probe_generation_buffers(trainer: Any) -> None:
     has_buffers = not generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS)
     if _trl_classes(trainer) & _TRL_BUFFERING_TRAINERS and not has_buffers:
         raise UsageError(
-            f"reknit.transformers does not support this version of TRL: the {type(trainer).__name__} lacks the "
-            f"attributes {_TRL_BUFFER_PREFIX}* or its position in them, so a resume would lose generated completions",
+            "reknit.transformers does not support this version of TRL: the "
+            f"{type(trainer).__name__} lacks the attributes {_TRL_BUFFER_PREFIX}* or its position "
+            "in them, so a resume would lose generated completions",
             hint="upgrade reknit, or install an earlier version of TRL",
         )
 
@@ -82,14 +84,18 @@ def wrap_epoch(trainer: Any, wrapper: Callable[[Epoch, Callable[[Epoch], object]
     def run_epoch(*args: Any, **kwargs: Any) -> None:
         arguments = _by_name("_run_epoch", args, kwargs)
         wrapper(
-            Epoch(*(arguments[name] for name in Epoch._fields)), lambda epoch: original(**arguments | epoch._asdict())
+            Epoch(*(arguments[name] for name in Epoch._fields)),
+            lambda epoch: original(**arguments | epoch._asdict()),
         )
 
     trainer._run_epoch = run_epoch
 
 
 def before_finalizing(trainer: Any, hook: Callable[[float], float]) -> None:
-    """Call ``hook`` after the last epoch, before the best model is loaded. It replaces the start time of training."""
+    """Call ``hook`` after the last epoch, before the best model is loaded.
+
+    It replaces the start time of training.
+    """
     original = trainer._finalize_training
 
     @functools.wraps(original)
@@ -129,7 +135,9 @@ def set_running_sums(trainer: Any, sums: dict[str, Any]) -> None:
 def generation_buffers(trainer: Any) -> dict[str, Any]:
     """Return the attributes in which a trainer of TRL keeps its completions, and its position in them."""
     names = [name for name in vars(trainer) if name.startswith(_TRL_BUFFER_PREFIX)]
-    return _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS)) if names and _is_trl(trainer) else {}
+    return (
+        _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS)) if names and _is_trl(trainer) else {}
+    )
 
 
 def _existing(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -141,11 +149,18 @@ def _is_trl(trainer: Any) -> bool:
 
 
 def _trl_classes(trainer: Any) -> set[str]:
-    return {base.__name__ for base in type(trainer).__mro__ if base.__module__.partition(".")[0] == "trl"}
+    return {
+        base.__name__
+        for base in type(trainer).__mro__
+        if base.__module__.partition(".")[0] == "trl"
+    }
 
 
 def _by_name(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Name the positional arguments of a call. An override may accept only ``*args`` and ``**kwargs``."""
+    """Name the positional arguments of a call.
+
+    An override may accept only ``*args`` and ``**kwargs``.
+    """
     names = list(inspect.signature(getattr(transformers.Trainer, method)).parameters)[1:]
     return dict(zip(names, args, strict=False)) | kwargs
 
@@ -153,5 +168,8 @@ def _by_name(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict
 def _unsupported(reason: str) -> UsageError:
     return UsageError(
         f"reknit.transformers does not support transformers {transformers.__version__}: {reason}",
-        hint="upgrade reknit, or install a version that it supports with `pip install 'reknit[transformers]'`",
+        hint=(
+            "upgrade reknit, or install a version that it supports with `pip install "
+            "'reknit[transformers]'`"
+        ),
     )

@@ -33,28 +33,41 @@ if TYPE_CHECKING:
 
 _RESUME_ARGUMENT = "resume_from_checkpoint"
 _NO_CHECKPOINT = "/dev/null"
-"""The Trainer starts in mid-epoch only if it has the path of a checkpoint. It finds no files below this one."""
+"""The Trainer starts in mid-epoch only if it has the path of a checkpoint.
+
+It finds no files below this one.
+"""
 
 
-def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False, resizable: Resizable = False) -> None:
+def attach(
+    trainer: Trainer,
+    state: State | None = None,
+    *,
+    replay: bool = False,
+    resizable: Resizable = False,
+) -> None:
     """Save a Trainer's state to memory between steps, and continue at the same batch after a restart.
 
-    Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It saves the model, the
-    optimizer, the scheduler, the gradient scaler, the random generators, the position in the data, the Trainer's logs
-    and running losses, and each callback that is an ``ExportableState`` or has ``state_dict()``. It also saves
-    the Trainer's further modules and optimizers, and TRL's buffered generations. A saved state takes precedence over
-    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`. After a resize,
-    ``gradient_accumulation_steps`` is changed during ``train()``, so that the global batch stays the same.
+    Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It
+    saves the model, the optimizer, the scheduler, the gradient scaler, the random generators, the
+    position in the data, the Trainer's logs and running losses, and each callback that is an
+    ``ExportableState`` or has ``state_dict()``. It also saves the Trainer's further modules and
+    optimizers, and TRL's buffered generations. A saved state takes precedence over
+    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`.
+    After a resize, ``gradient_accumulation_steps`` is changed during ``train()``, so that the
+    global batch stays the same.
 
     Args:
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
         state: Further items, and options such as ``snapshot_every``. A step is an optimizer step.
         replay: Whether a resume loads the consumed batches again. See :meth:`reknit.State.loop`.
-        resizable: How the training loader continues at another world size. See :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See
+            :meth:`reknit.State.loop`.
 
     Raises:
-        UsageError: If the arguments have the wrong types, if a setting or the version of transformers is not supported,
-            or in ring mode. During ``train()``, if the script has changed the global batch size of the saved run.
+        UsageError: If the arguments have the wrong types, if a setting or the version of
+            transformers is not supported, or in ring mode. During ``train()``, if the script has
+            changed the global batch size of the saved run.
 
     Example::
 
@@ -63,7 +76,10 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
         trainer.train()
     """
     if not isinstance(trainer, Trainer):
-        raise UsageError(f"reknit.transformers.attach expects a transformers.Trainer, not a {type(trainer).__name__}")
+        raise UsageError(
+            "reknit.transformers.attach expects a transformers.Trainer, not a "
+            f"{type(trainer).__name__}"
+        )
     handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
     if not handle.saves:
         return
@@ -75,15 +91,16 @@ def attach(trainer: Trainer, state: State | None = None, *, replay: bool = False
     _compat.probe_methods()
     _compat.probe_generation_buffers(trainer)
     settings.reject_unsupported(trainer)
-    # It comes first, so that the other callbacks see the restored step, as they do when the Trainer itself resumes.
+    # It comes first, so that the other callbacks see the restored step, as they do when the Trainer
+    # itself resumes.
     trainer.callback_handler.callbacks.insert(0, _Attachment(trainer, handle, replay=replay))
 
 
 class _Attachment(TrainerCallback):  # type: ignore[misc]
     """The callback, and the wrappers around the Trainer's methods.
 
-    After a restart, the Trainer believes that it starts from the beginning. The wrapper around each epoch replaces the
-    epoch's number and first batch with the saved ones.
+    After a restart, the Trainer believes that it starts from the beginning. The wrapper around each
+    epoch replaces the epoch's number and first batch with the saved ones.
     """
 
     _loops: TrainerLoops
@@ -91,7 +108,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     _generations: BufferedGenerations
 
     def __init__(self, trainer: Any, handle: TrainerHandle, *, replay: bool) -> None:
-        self._trainer, self._handle, self._replay = trainer, handle, replay
+        self._trainer = trainer
+        self._handle = handle
+        self._replay = replay
         self._is_resuming = self._was_irregular = False
         self._eval_on_start = False
         self._epoch_offset = self._counted_step = 0
@@ -101,13 +120,18 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._fetch, trainer.get_batch_samples = trainer.get_batch_samples, self._get_batch_samples
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
         trainer.get_resumed_dataloader = lambda loader, _: loader
-        trainer.set_initial_training_values = functools.partial(self._count_steps, trainer.set_initial_training_values)
+        trainer.set_initial_training_values = functools.partial(
+            self._count_steps, trainer.set_initial_training_values
+        )
         self._is_starting = False
-        self._script_accumulation: int | None = None  # The value that a derived accumulation has replaced.
+        # The value that a derived accumulation has replaced.
+        self._script_accumulation: int | None = None
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
         self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
-        trainer.train = functools.wraps(trainer.train)(functools.partial(self._train, trainer.train))
+        trainer.train = functools.wraps(trainer.train)(
+            functools.partial(self._train, trainer.train)
+        )
 
     def _train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Keep the Trainer from loading its own checkpoint if reknit has a saved state."""
@@ -118,7 +142,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             output_dir = self._trainer.args.output_dir
             path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
         has_saved_state = self._handle.prepare()
-        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, os.fspath(path) if path else None, has_saved_state)
+        self._requested = RequestedCheckpoint(
+            _RESUME_ARGUMENT, os.fspath(path) if path else None, has_saved_state
+        )
         if has_saved_state and is_positional:
             args = (None, *args[1:])
         elif has_saved_state and value:
@@ -128,11 +154,14 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             return original(*args, **kwargs)
         finally:
             self._is_starting = False
-            if self._script_accumulation is not None:  # A later training may use the same arguments.
+            # A later training may use the same arguments.
+            if self._script_accumulation is not None:
                 self._trainer.args.gradient_accumulation_steps = self._script_accumulation
                 self._script_accumulation = None
 
-    def _count_steps(self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any) -> Any:
+    def _count_steps(
+        self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any
+    ) -> Any:
         if self._is_starting:  # The script may also call this method itself.
             self._is_starting = False
             accumulation = args.gradient_accumulation_steps
@@ -147,9 +176,14 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._start_time = None  # The script may call `train()` several times.
         self._epoch_offset = 0
         self._progress = TrainerProgress(trainer, self._requested.path)
-        items = {"model": trainer.model_wrapped, "scheduler": trainer.lr_scheduler, "trainer": self._progress}
+        items = {
+            "model": trainer.model_wrapped,
+            "scheduler": trainer.lr_scheduler,
+            "trainer": self._progress,
+        }
         items["callbacks"] = CallbackStates(trainer)
-        items["trainer_output_dir"] = ascii(args.output_dir)  # It distinguishes the trainings of a script.
+        # It distinguishes the trainings of a script.
+        items["trainer_output_dir"] = ascii(args.output_dir)
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = self._handle.start(**items)
@@ -186,22 +220,30 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._requested.check_new_run()
         elif path is not None and args.process_index == 0:
             is_latest = checkpoint_files.is_latest(Path(path), Path(args.output_dir))
-            self._requested.check_resume(self._progress.initial_path, is_latest=is_latest, report=self._loops.report)
+            self._requested.check_resume(
+                self._progress.initial_path, is_latest=is_latest, report=self._loops.report
+            )
 
     def _declare_attributes(self) -> None:
         """Declare what a subclass or a callback has added to the Trainer."""
         trainer = self._trainer
         declared = self._handle.declared_items
-        callbacks = name_by_class(one for one in trainer.callback_handler.callbacks if not has_state_dict(one))
+        callbacks = name_by_class(
+            one for one in trainer.callback_handler.callbacks if not has_state_dict(one)
+        )
         items = stateful_attributes(trainer, declared.values(), self._loops.warn)
         owners = {"trainer": trainer, **callbacks}
-        items["held_modules"] = HeldModules(owners, declared, self._loops.warn, self._loops.report_difference)
+        items["held_modules"] = HeldModules(
+            owners, declared, self._loops.warn, self._loops.report_difference
+        )
         self._generations = BufferedGenerations(trainer, self._loops.warn)
         items["buffered_generations"] = self._generations
         self._handle.declare(**items)
         for name in items:
-            self._handle.skip_restore_check(name)  # They need not load all that they save, for example after a resize.
-        self._handle.skip_restore_check("trainer")  # It also saves arguments, which may change between runs.
+            # They need not load all that they save, for example after a resize.
+            self._handle.skip_restore_check(name)
+        # It also saves arguments, which may change between runs.
+        self._handle.skip_restore_check("trainer")
 
     def _run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
         trainer = self._trainer
@@ -213,9 +255,13 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             trainer.control.should_training_stop = True
             return
         epoch = self._continue_epoch(epoch) if self._is_resuming else self._begin_epoch(epoch)
-        self._is_resuming, self._batches, self._loader = False, None, epoch.train_dataloader
+        self._is_resuming = False
+        self._batches = None
+        self._loader = epoch.train_dataloader
         if skipped := self._progress.position.skipped_steps:
-            self._loader = self._skip_batches(self._loader, skipped * trainer.args.gradient_accumulation_steps)
+            self._loader = self._skip_batches(
+                self._loader, skipped * trainer.args.gradient_accumulation_steps
+            )
         if hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(epoch.epoch)
         # The Trainer must not create a second iterator, which would draw a seed and start workers.
@@ -223,7 +269,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trained_steps = trainer.state.global_step - self._progress.position.first_step
         try:
             if trained_steps >= epoch.num_update_steps_per_epoch:
-                # The dataset has shrunk, so the Trainer would end the epoch without requesting a batch.
+                # The dataset has shrunk, so the Trainer would end the epoch without requesting a
+                # batch.
                 self._loops.open_batches(self._loader, replay=self._replay)
             original(epoch._replace(train_dataloader=unused, start_time=self._start_time))
         except BaseException:
@@ -237,10 +284,12 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def _extend(self, steps_per_epoch: int) -> None:
         """Continue a finished run whose limit the script has raised."""
         state = self._trainer.state
-        self._progress.position = self._progress.position.extended(state.global_step, steps_per_epoch)
+        self._progress.position = self._progress.position.extended(
+            state.global_step, steps_per_epoch
+        )
         self._loops.report(
-            f"extending the finished run from {state.global_step} to {state.max_steps} steps; the learning rate now "
-            "follows the schedule of the longer run"
+            f"extending the finished run from {state.global_step} to {state.max_steps} steps; the "
+            "learning rate now follows the schedule of the longer run"
         )
 
     def _begin_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
@@ -248,19 +297,25 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         skipped = 0
         if epoch.resume_from_checkpoint is not None and epoch.epoch == epoch.epochs_trained:
-            skipped = epoch.steps_trained_in_current_epoch // trainer.args.gradient_accumulation_steps
+            skipped = (
+                epoch.steps_trained_in_current_epoch // trainer.args.gradient_accumulation_steps
+            )
         number = epoch.epoch + self._epoch_offset
         self._progress.position = Position(number, trainer.state.global_step - skipped, skipped)
         return epoch._replace(epoch=number)
 
     def _continue_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
         """Return the arguments with which the Trainer continues at the saved position."""
-        trainer, position = self._trainer, self._progress.position
+        trainer = self._trainer
+        position = self._progress.position
         if epoch.epoch > position.epoch:  # The Trainer's loop would end too early.
             raise UsageError(
-                f"the Trainer has loaded {epoch.resume_from_checkpoint}, which is ahead of reknit's saved state; no "
-                "state was lost",
-                hint=f"pass {_RESUME_ARGUMENT} to trainer.train(), instead of selecting it inside a subclass",
+                f"the Trainer has loaded {epoch.resume_from_checkpoint}, which is ahead of "
+                "reknit's saved state; no state was lost",
+                hint=(
+                    f"pass {_RESUME_ARGUMENT} to trainer.train(), instead of selecting it inside "
+                    "a subclass"
+                ),
             )
         self._epoch_offset = position.epoch - epoch.epoch
         steps = trainer.state.global_step - position.first_step
@@ -272,17 +327,23 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         )
 
     def _get_batch_samples(self, _: object, *args: Any, **kwargs: Any) -> Any:
-        """Fetch the batches of a step. The previous step has been logged, evaluated and saved at this point."""
+        """Fetch the batches of a step.
+
+        The previous step has been logged, evaluated and saved at this point.
+        """
         is_first = self._batches is None
         if self._batches is None:
             self._batches = self._loops.open_batches(
-                self._loader, replay=self._replay, has_other_batch_size=self._progress.has_other_batch_size
+                self._loader,
+                replay=self._replay,
+                has_other_batch_size=self._progress.has_other_batch_size,
             )
             self._generations.discard_if_incomplete(self._loops.is_true_on_all)
         if self._counted_step != self._trainer.state.global_step:
             self._counted_step = self._trainer.state.global_step
             self._record_time()
-            irregular, self._was_irregular = is_first or self._was_irregular, False
+            irregular = is_first or self._was_irregular
+            self._was_irregular = False
             remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
             self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
         self._loops.start_step()
@@ -294,14 +355,17 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loops.stop_early()
             return start_time
         self._progress.position.best_checkpoint = best_checkpoint.identify(
-            self._trainer, expected=self._progress.position.best_checkpoint if self._loops.is_skipped else None
+            self._trainer,
+            expected=self._progress.position.best_checkpoint if self._loops.is_skipped else None,
         )
         if self._progress.position.finished:
             self._loops.stop_early()
         elif self._trainer.state.global_step < self._trainer.state.max_steps:
-            self._progress.position.finished = True  # This state is saved only if another training follows.
+            # This state is saved only if another training follows.
+            self._progress.position.finished = True
             self._record_time()
-            self._loops.stop_early()  # A callback may have stopped for a time limit, and expect to continue later.
+            # A callback may have stopped for a time limit, and expect to continue later.
+            self._loops.stop_early()
         else:
             self._progress.position.finished = True
             self._record_time()
@@ -316,4 +380,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
     """Return whether the first positional argument of ``train``, which a subclass may override, is the checkpoint."""
     parameters = list(inspect.signature(train).parameters.values())
-    return any(one.name == _RESUME_ARGUMENT or one.kind is one.VAR_POSITIONAL for one in parameters[:1])
+    return any(
+        one.name == _RESUME_ARGUMENT or one.kind is one.VAR_POSITIONAL for one in parameters[:1]
+    )

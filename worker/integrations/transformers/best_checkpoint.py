@@ -21,8 +21,8 @@ def claim_directory(args: Any, report: Callable[[str], None]) -> None:
     directory = Path(args.output_dir).absolute()
     if directory in _claimed and args.save_strategy != "no":
         report(
-            f"warning: this training may replace the best checkpoint of an earlier one in {directory}, and a restart "
-            f"would then fail; {_REMEDY}"
+            "warning: this training may replace the best checkpoint of an earlier one in "
+            f"{directory}, and a restart would then fail; {_REMEDY}"
         )
     if args.load_best_model_at_end:
         _claimed.add(directory)
@@ -35,7 +35,9 @@ def identify(trainer: Any, *, expected: str | None) -> str | None:
         UsageError: If the digest is not the ``expected`` one.
     """
     path = trainer.state.best_model_checkpoint
-    if path is None or not (trainer.args.load_best_model_at_end and trainer.is_world_process_zero()):
+    if path is None or not (
+        trainer.args.load_best_model_at_end and trainer.is_world_process_zero()
+    ):
         return None
     try:
         digest = xxhash.xxh3_64_hexdigest(Path(path, TRAINER_STATE_NAME).read_bytes())
@@ -43,7 +45,8 @@ def identify(trainer: Any, *, expected: str | None) -> str | None:
         digest = None
     if expected is not None and digest != expected:
         raise UsageError(
-            f"failed to load the best model of a finished training, because {path} was replaced or deleted",
+            f"failed to load the best model of a finished training, because {path} was replaced "
+            "or deleted",
             hint=f"restore that directory, or {_REMEDY} and start a new run with --resume never",
         )
     return digest

@@ -7,7 +7,10 @@ from pathlib import Path
 
 
 def is_latest(path: Path, output_dir: Path) -> bool:
-    """Return whether a checkpoint is the latest by step or by time. A script may skip incomplete checkpoints."""
+    """Return whether a checkpoint is the latest by step or by time.
+
+    A script may skip incomplete checkpoints.
+    """
     steps = {
         directory.resolve(): int(number)
         for directory in output_dir.glob("checkpoint-*")
@@ -17,7 +20,11 @@ def is_latest(path: Path, output_dir: Path) -> bool:
     if path not in steps:
         return False
     # The Trainer writes this file last.
-    others = [directory for directory in steps if directory != path and (directory / "trainer_state.json").exists()]
+    others = [
+        directory
+        for directory in steps
+        if directory != path and (directory / "trainer_state.json").exists()
+    ]
     has_highest_step = all(steps[other] < steps[path] for other in others)
     return has_highest_step or all(other.stat().st_mtime < path.stat().st_mtime for other in others)
 

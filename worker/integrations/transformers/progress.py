@@ -22,18 +22,26 @@ _FROM_ARGUMENTS = {
     "is_local_process_zero",
     "is_world_process_zero",
 }
-"""The fields of ``TrainerState`` that describe the current process or its arguments, and are not restored."""
+"""The fields of ``TrainerState`` that describe the current process or its arguments, and are not
+restored.
+"""
 _INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
-"""The fields that the Trainer takes from its own checkpoint if the run begins at one, and otherwise from arguments."""
+"""The fields that the Trainer takes from its own checkpoint if the run begins at one, and otherwise
+from arguments.
+"""
 
 
 @dataclasses.dataclass
 class Position:
-    """Where the Trainer is. It keeps this in local variables, or computes it in ways that do not hold for streams."""
+    """Where the Trainer is.
+
+    It keeps this in local variables, or computes it in ways that do not hold for streams.
+    """
 
     epoch: int = 0
     first_step: int = 0  # The global step at which this epoch began.
-    skipped_steps: int = 0  # The steps of this epoch that the script's checkpoint or a finished run had completed.
+    # The steps of this epoch that the script's checkpoint or a finished run had completed.
+    skipped_steps: int = 0
     seconds: float = 0.0  # The training time of all attempts, without the lost steps.
     finished: bool = False
     best_checkpoint: str | None = None  # See `best_checkpoint.identify`.
@@ -65,7 +73,10 @@ class TrainerProgress:
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copying tensors."""
         trainer = self._trainer
-        fields = {field.name: getattr(trainer.state, field.name) for field in dataclasses.fields(trainer.state)}
+        fields = {
+            field.name: getattr(trainer.state, field.name)
+            for field in dataclasses.fields(trainer.state)
+        }
         # A long run logs millions of values, which would take seconds to serialize one at a time.
         history = msgspec.msgpack.encode(fields.pop("log_history"), enc_hook=_to_plain)
         scaler = trainer.accelerator.scaler
@@ -103,7 +114,9 @@ class TrainerProgress:
     def is_extended(self) -> bool:
         """Return whether the saved run has finished at its limit, and the script has raised that limit."""
         state = self._trainer.state
-        return self.position.finished and bool(self._saved_max_steps <= state.global_step < state.max_steps)
+        return self.position.finished and bool(
+            self._saved_max_steps <= state.global_step < state.max_steps
+        )
 
     def _plan(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -117,7 +130,10 @@ class TrainerProgress:
 
 
 class CallbackStates:
-    """The states of a Trainer's callbacks. A callback may create the objects for its state in ``on_train_begin``."""
+    """The states of a Trainer's callbacks.
+
+    A callback may create the objects for its state in ``on_train_begin``.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -125,7 +141,9 @@ class CallbackStates:
     def state_dict(self) -> dict[str, Any]:
         """Return the state of each callback that declares one."""
         return {
-            name: callback.state_dict() if has_state_dict(callback) else callback.state().get("attributes", {})
+            name: callback.state_dict()
+            if has_state_dict(callback)
+            else callback.state().get("attributes", {})
             for name, callback in self._callbacks().items()
         }
 
@@ -141,24 +159,30 @@ class CallbackStates:
     def _callbacks(self) -> dict[str, Any]:
         """Return the callbacks that declare their state, by class name and number."""
         callbacks = self._trainer.callback_handler.callbacks
-        return name_by_class(one for one in callbacks if isinstance(one, ExportableState) or has_state_dict(one))
+        return name_by_class(
+            one for one in callbacks if isinstance(one, ExportableState) or has_state_dict(one)
+        )
 
 
 def check_plan(saved: dict[str, Any], current: dict[str, Any]) -> None:
     """Raise ``UsageError`` if the saved steps would mean something else under the current arguments."""
     if saved["global_batch"] != current["global_batch"]:
         raise UsageError(
-            f"the global batch size has changed from {saved['global_batch']} to {current['global_batch']}, so the "
-            "Trainer's steps and learning rate schedule would no longer match the saved ones; no state was lost",
-            hint="restore the previous batch size and accumulation; to train with another global batch, start a new "
-            "run with --init-from",
+            f"the global batch size has changed from {saved['global_batch']} to "
+            f"{current['global_batch']}, so the Trainer's steps and learning rate schedule would "
+            "no longer match the saved ones; no state was lost",
+            hint=(
+                "restore the previous batch size and accumulation; to train with another global "
+                "batch, start a new run with --init-from"
+            ),
         )
     has_other_accumulation = saved["accumulation_steps"] != current["accumulation_steps"]
     has_same_limits = saved.get("requested_length") in (None, current["requested_length"])
     if has_other_accumulation and has_same_limits and saved["max_steps"] != current["max_steps"]:
         raise UsageError(
-            f"with other accumulation steps, the run would have {current['max_steps']} steps instead of "
-            f"{saved['max_steps']}, which would change the learning rate schedule; no state was lost",
+            f"with other accumulation steps, the run would have {current['max_steps']} steps "
+            f"instead of {saved['max_steps']}, which would change the learning rate schedule; no "
+            "state was lost",
             hint="resume with the previous world size; in a new run, remove dataloader_drop_last",
         )
 

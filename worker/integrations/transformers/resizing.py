@@ -1,4 +1,7 @@
-"""Adapts a Trainer to the current world size, before it computes its numbers of steps. See docs/design/resizing.md."""
+"""Adapts a Trainer to the current world size, before it computes its numbers of steps.
+
+See docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,11 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     args = trainer.args
     planner = handle.batch_planner
     model_parallel_size = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
-    accumulation = int(args.gradient_accumulation_steps)  # The Trainer also accepts a NumPy integer.
-    script = BatchPlan(args.world_size, int(args.train_batch_size), accumulation, model_parallel_size)
+    # The Trainer also accepts a NumPy integer.
+    accumulation = int(args.gradient_accumulation_steps)
+    script = BatchPlan(
+        args.world_size, int(args.train_batch_size), accumulation, model_parallel_size
+    )
     plan = planner.choose(script)
     reason = fixed_size_reason(trainer, loader, script, is_resizable=bool(handle.resizable))
     samples = _epoch_samples(loader, plan) if _can_redistribute(loader, script) else None
@@ -28,19 +34,23 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     return _Shortened(loader, samples // script.samples_per_batch)
 
 
-def fixed_size_reason(trainer: Any, loader: Any, script: BatchPlan, *, is_resizable: bool = False) -> str | None:
+def fixed_size_reason(
+    trainer: Any, loader: Any, script: BatchPlan, *, is_resizable: bool = False
+) -> str | None:
     """Return why the Trainer cannot keep the samples of its steps at another world size, or ``None`` if it can."""
     if trainer.is_deepspeed_enabled:
         return "DeepSpeed's partitions and accumulation cannot be converted to another world size"
     if _compat.generation_buffers(trainer):
-        return f"each rank of the {type(trainer).__name__} keeps generated completions for later steps"
+        return (
+            f"each rank of the {type(trainer).__name__} keeps generated completions for later steps"
+        )
     if trainer.accelerator.split_batches:
         return "with split_batches=True, the Trainer's batch size does not apply to a single rank"
     is_indexed = skipping.is_indexed(_base(loader))
     if is_indexed and not is_resizable and not _can_redistribute(loader, script):
         return (
-            "the Trainer's batches may depend on the world size or the accumulation, as they do with group_by_length "
-            "or a custom sampler or loader"
+            "the Trainer's batches may depend on the world size or the accumulation, as they do "
+            "with group_by_length or a custom sampler or loader"
         )
     return None
 

@@ -15,7 +15,13 @@ from reknit.worker.state.declared.items import accessors, has_state_dict, is_dat
 
 from . import _compat
 
-_STANDARD_ATTRIBUTES = ("optimizer", "lr_scheduler", "train_dataset", "eval_dataset", "data_collator")
+_STANDARD_ATTRIBUTES = (
+    "optimizer",
+    "lr_scheduler",
+    "train_dataset",
+    "eval_dataset",
+    "data_collator",
+)
 
 
 class BufferedGenerations:
@@ -30,7 +36,8 @@ class BufferedGenerations:
         self._trainer = trainer
         self._warn = warn
         self._initial = _compat.generation_buffers(trainer)
-        self._restored_names: list[str] | None = None  # `None` unless the ranks have yet to agree on a restore.
+        # `None` unless the ranks have yet to agree on a restore.
+        self._restored_names: list[str] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's buffers, and the position in them."""
@@ -41,7 +48,10 @@ class BufferedGenerations:
         return {"layout": self._layout(), "buffers": buffers}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Restore the buffers, unless the batches are now divided differently. TRL then fills them again."""
+        """Restore the buffers, unless the batches are now divided differently.
+
+        TRL then fills them again.
+        """
         if saved["layout"] == self._layout():
             vars(self._trainer).update(saved["buffers"])
             self._restored_names = list(saved["buffers"])
@@ -49,24 +59,34 @@ class BufferedGenerations:
     def discard_if_incomplete(self, is_true_on_all: Callable[[bool], bool]) -> None:
         """Undo a restore unless all ranks had saved their buffers, because all ranks must take part in a generation.
 
-        This is collective, unlike :meth:`load_state_dict`, because the ranks may load their items in different orders.
+        This is collective, unlike :meth:`load_state_dict`, because the ranks may load their items
+        in different orders.
         """
         names = self._restored_names
         self._restored_names = None
         if names is None or is_true_on_all(bool(names)):
             return
         if names:
-            self._warn("all ranks generate the buffered completions again, because a rank failed to save its buffers")
+            self._warn(
+                "all ranks generate the buffered completions again, because a rank failed to "
+                "save its buffers"
+            )
             for name in names:
                 delattr(self._trainer, name)
             vars(self._trainer).update(self._initial)
 
     def _layout(self) -> list[int | None]:
         args = self._trainer.args
-        return [args.world_size, args.gradient_accumulation_steps, getattr(args, "steps_per_generation", None)]
+        return [
+            args.world_size,
+            args.gradient_accumulation_steps,
+            getattr(args, "steps_per_generation", None),
+        ]
 
 
-def stateful_attributes(trainer: Any, declared: Iterable[Any], warn: Callable[[str], None]) -> dict[str, Any]:
+def stateful_attributes(
+    trainer: Any, declared: Iterable[Any], warn: Callable[[str], None]
+) -> dict[str, Any]:
     """Return the Trainer's further objects with ``state_dict()``, such as a second optimizer, by item name."""
     seen = {id(unwrap_optimizer(item)) for item in (*declared, trainer.optimizer)}
     found = {}

@@ -1,1 +1,4 @@
-"""The cache behind ``reknit.open``. It reads a file from the local disk, from another node, or from its origin."""
+"""The cache behind ``reknit.open``.
+
+It reads a file from the local disk, from another node, or from its origin.
+"""

@@ -4,8 +4,9 @@
     <directory>/data/cd/cd34…                                         a complete file, named after its hash
     <directory>/new/                                                  files that are being written
 
-The directory can be deleted at any time, because an open file remains readable. Writes are not synced, so a power
-failure can corrupt a file. Each process therefore verifies a file's hash before reading it for the first time.
+The directory can be deleted at any time, because an open file remains readable. Writes are not
+synced, so a power failure can corrupt a file. Each process therefore verifies a file's hash before
+reading it for the first time.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ import xxhash
 
 _NAME = re.compile("[0-9a-f]{32}")
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-_LOCK_TIMEOUT = 30.0  # Seconds to wait for another process that is fetching the same file, and may hang.
-_ABANDONED = 3600.0  # Seconds after which an unfinished file is assumed to belong to a killed process.
+# Seconds to wait for another process that is fetching the same file, and may hang.
+_LOCK_TIMEOUT = 30.0
+# Seconds after which an unfinished file is assumed to belong to a killed process.
+_ABANDONED = 3600.0
 _USED = 60.0  # Resolution of a file's last-used time, in seconds.
 _RUNS = 4  # Number of runs whose links are kept. Links are small, but a run can have a million.
 ANY_RUN = "any run"
@@ -71,7 +74,8 @@ class DiskCache:
     """
 
     def __init__(self, directory: Path, max_bytes: int = 0) -> None:
-        self._directory, self._max_bytes = directory, max_bytes
+        self._directory = directory
+        self._max_bytes = max_bytes
         # (digest, inode, size) of each file that this process has verified.
         self._checked: set[tuple[str, int, int]] = set()
 
@@ -95,11 +99,15 @@ class DiskCache:
         return file, digest
 
     def link(self, names: Sequence[str], digest: str) -> bool:
-        """Add cache keys for a file that is already cached under ``digest``. Return False if it is not cached."""
+        """Add cache keys for a file that is already cached under ``digest``.
+
+        Return False if it is not cached.
+        """
         if not self._content(digest).exists():
             return False
         for name in names:
-            path, new = self._named(name), self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
+            path = self._named(name)
+            new = self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 new.parent.mkdir(exist_ok=True)
@@ -108,7 +116,9 @@ class DiskCache:
                 self._forget_names(name[:8])
         return True
 
-    def add(self, names: Sequence[str], write: Callable[[BinaryIO], object], digest: str = "") -> tuple[BinaryIO, str]:
+    def add(
+        self, names: Sequence[str], write: Callable[[BinaryIO], object], digest: str = ""
+    ) -> tuple[BinaryIO, str]:
         """Call ``write`` to fill a new file, cache it under ``names``, and return the opened file and its digest.
 
         Raises:
@@ -127,7 +137,8 @@ class DiskCache:
             if digest and found != digest:
                 file.close()
                 raise CorruptedFileError(f"the file has digest {found}, expected {digest}")
-            with contextlib.suppress(OSError):  # If the directory is being deleted, the open file is still readable.
+            # If the directory is being deleted, the open file is still readable.
+            with contextlib.suppress(OSError):
                 kept = self._content(found)
                 kept.parent.mkdir(parents=True, exist_ok=True)
                 path.replace(kept)
@@ -166,7 +177,9 @@ class DiskCache:
     def _forget_names(self, run: str) -> None:
         """Delete up to two cache keys of the oldest run, so that old runs are cleaned up incrementally."""
         stay = {run, digest_of_text(ANY_RUN)[:8]}
-        runs = [Path(entry) for entry in os.scandir(self._directory / "names") if entry.name not in stay]
+        runs = [
+            Path(entry) for entry in os.scandir(self._directory / "names") if entry.name not in stay
+        ]
         if len(runs) < _RUNS:
             return
         oldest = min(runs, key=lambda run: run.stat().st_mtime)
@@ -231,7 +244,10 @@ def write_and_hash(descriptor: int, write: Callable[[BinaryIO], object]) -> tupl
 
 
 def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:
-    """Lock a byte range of a file. Continue without the lock after a timeout, because its holder may be suspended."""
+    """Lock a byte range of a file.
+
+    Continue without the lock after a timeout, because its holder may be suspended.
+    """
     deadline = time.monotonic() + _LOCK_TIMEOUT
     while time.monotonic() < deadline:
         try:

@@ -20,7 +20,9 @@ from .disk_cache import ANY_RUN, CacheFullError, name_of, write_and_hash
 from .peer_files import Peers, disk_of, rank_nodes
 
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
-"""Metadata keys that do not identify a file's version, because they can stay the same when the content changes."""
+"""Metadata keys that do not identify a file's version, because they can stay the same when the
+content changes.
+"""
 
 
 def open(  # noqa: A001 - the same name as in fsspec and PIL
@@ -28,17 +30,20 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
 ) -> BinaryIO:
     """Open a local or remote data file for reading, like ``open(address, "rb")``, and cache it on the job's nodes.
 
-    Under ``reknit run``, the file is read from its origin once. It is then stored on ``--data-copies`` nodes and on
-    every node that has used it. Without a launcher, the file is always read from its origin.
+    Under ``reknit run``, the file is read from its origin once. It is then stored on
+    ``--data-copies`` nodes and on every node that has used it. Without a launcher, the file is
+    always read from its origin.
 
     Args:
-        address: A path, for example on a slow network mount, or a URL that fsspec supports, such as ``s3://…``.
+        address: A path, for example on a slow network mount, or a URL that fsspec supports, such as
+            ``s3://…``.
         mode: Must be ``"rb"``.
         options: Options for the file system, as for ``fsspec.open``.
 
     Raises:
         UsageError: If ``mode`` is not ``"rb"``.
-        FileNotFoundError: If the file does not exist. Other errors of the file system are raised unchanged.
+        FileNotFoundError: If the file does not exist. Other errors of the file system are raised
+            unchanged.
         ImportError: If the fsspec package for the URL's protocol is not installed.
 
     Example:
@@ -50,7 +55,10 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
     if mode != "rb":
         raise UsageError(
             f"reknit.open supports only mode 'rb', got {mode!r}",
-            hint="to read text, use io.TextIOWrapper(reknit.open(path)); to write a file, use the built-in open",
+            hint=(
+                "to read text, use io.TextIOWrapper(reknit.open(path)); to write a file, use the "
+                "built-in open"
+            ),
         )
     store, path = url_to_fs(os.fspath(address), **options)
     files = _run_files()
@@ -74,9 +82,11 @@ class Files:
     def open(self, store: AbstractFileSystem, path: str) -> BinaryIO:
         """Open ``path`` in the file system ``store``, fetching it first if it is not in the local cache."""
         address = store.unstrip_protocol(path)
-        if store.storage_options:  # The same path can name different files in different archives or on different hosts.
+        # The same path can name different files in different archives or on different hosts.
+        if store.storage_options:
             address += f" {sorted(store.storage_options.items())}"
-        name = name_of(self._context.run, address)  # All workers of a run read the same version of a file.
+        # All workers of a run read the same version of a file.
+        name = name_of(self._context.run, address)
         found = self._disk.find(name)
         if found is not None:
             return found[0]
@@ -85,20 +95,24 @@ class Files:
             return found[0] if found is not None else self._fetch(store, path, address, name)
 
     def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
-        nodes, copies = self._peers.nodes(), self._context.data_copies
+        nodes = self._peers.nodes()
+        copies = self._context.data_copies
         order = rank_nodes(address, [*nodes, self._context.node])
-        # Query one node more than there are copies, because a node that has just joined may have displaced an owner.
+        # Query one node more than there are copies, because a node that has just joined may have
+        # displaced an owner.
         owners = [nodes[node] for node in order[: copies + 1] if node in nodes]
         names = [name]
         found = self._get_from_peers(owners, name)
         if found is None:
-            # This run has not read the file yet. A copy from an earlier run is valid if the origin's version is
-            # unchanged.
+            # This run has not read the file yet. A copy from an earlier run is valid if the
+            # origin's version is unchanged.
             info_dict = store.info(path)
             if info_dict.get("type") == "directory":
                 # Report the path, because the URL may contain a password.
                 raise IsADirectoryError(errno.EISDIR, "Is a directory", path)
-            version = {key: value for key, value in info_dict.items() if key not in _NOT_VERSION_KEYS}
+            version = {
+                key: value for key, value in info_dict.items() if key not in _NOT_VERSION_KEYS
+            }
             if version:
                 names.append(name_of(ANY_RUN, f"{address} {sorted(version.items())}"))
                 found = self._disk.find(names[1]) or self._get_from_peers(owners, names[1])
@@ -120,7 +134,8 @@ class Files:
 
 
 def _read(store: AbstractFileSystem, path: str, size: int | None, file: BinaryIO) -> None:
-    store.get_file(path, f"/proc/self/fd/{file.fileno()}")  # Most file systems can only write to a path.
+    # Most file systems can only write to a path.
+    store.get_file(path, f"/proc/self/fd/{file.fileno()}")
     received = os.fstat(file.fileno()).st_size
     if size and received < size:
         raise OSError(errno.EIO, f"received only {received} of {size} bytes", path)

@@ -3,8 +3,8 @@
     client -> {get: name}               server -> {digest, size} and the content, or {} if the file is not cached
     client -> {names, digest, size}     server -> {wanted}; if true, the client sends the content
 
-The owners of a file are chosen by rendezvous hashing. All nodes agree on them without communication, and the loss of a
-node changes the owners of only the files that it stored.
+The owners of a file are chosen by rendezvous hashing. All nodes agree on them without
+communication, and the loss of a node changes the owners of only the files that it stored.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ _RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted 
 
 
 def rank_nodes(address: str, nodes: Iterable[str]) -> list[str]:
-    """Sort nodes by their rendezvous hash for a file. The first nodes in the result are responsible for caching it."""
+    """Sort nodes by their rendezvous hash for a file.
+
+    The first nodes in the result are responsible for caching it.
+    """
     return sorted(nodes, key=lambda node: digest_of_text(f"{node} {address}"))
 
 
@@ -56,7 +59,8 @@ class FileServer(SideServer):
         super().__init__(_PURPOSE, self._handle_requests)
         self._disk = disk_of(context)
         self._list = _members_path(context)
-        self.writer = BackgroundWriter("member-list")  # Memberships arrive on the thread that sends heartbeats.
+        # Memberships arrive on the thread that sends heartbeats.
+        self.writer = BackgroundWriter("member-list")
 
     def serving(self, members: Sequence[Member]) -> None:
         """Write the job's current workers to a file, so that data loader processes can find peers that cache files.
@@ -86,24 +90,35 @@ class FileServer(SideServer):
                     peer_connection.send(sock, {})
                     continue
                 with found[0] as file:
-                    peer_connection.send(sock, {"digest": found[1], "size": os.fstat(file.fileno()).st_size})
+                    peer_connection.send(
+                        sock, {"digest": found[1], "size": os.fstat(file.fileno()).st_size}
+                    )
                     sock.sendfile(file)
             else:
-                names, digest, size = request["names"], request["digest"], request["size"]
+                names = request["names"]
+                digest = request["digest"]
+                size = request["size"]
                 wanted = not self._disk.link(names, digest)
                 peer_connection.send(sock, {"wanted": wanted})
                 if wanted:
-                    self._disk.add(names, functools.partial(_receive, sock, size), digest)[0].close()
+                    self._disk.add(names, functools.partial(_receive, sock, size), digest)[
+                        0
+                    ].close()
 
 
 class Peers:
-    """The client that exchanges cached data files with other nodes. Safe to use from any thread and after a fork."""
+    """The client that exchanges cached data files with other nodes.
+
+    Safe to use from any thread and after a fork.
+    """
 
     def __init__(self, context: WorkerContext, disk: DiskCache) -> None:
-        self._context, self._disk = context, disk
+        self._context = context
+        self._disk = disk
         self._list = _members_path(context)
         self._local = threading.local()  # The connections of the current thread.
-        self._retry_at: dict[str, float] = {}  # Maps an unreachable address to the time at which it is tried again.
+        # Maps an unreachable address to the time at which it is tried again.
+        self._retry_at: dict[str, float] = {}
 
     def nodes(self) -> dict[str, Member]:
         """Return the worker to contact for cached files on each of the job's other nodes, by node name."""
@@ -113,14 +128,20 @@ class Peers:
         except (OSError, msgspec.MsgspecError):
             return {}
         here = self._context
-        return {m.node: m for m in peer_connection.spread(members, here.worker) if m.node != here.node}
+        return {
+            m.node: m for m in peer_connection.spread(members, here.worker) if m.node != here.node
+        }
 
     def get(self, member: Member, name: str) -> tuple[BinaryIO, str] | None:
-        """Copy a file from a peer into the local cache. Return None if the peer lacks it or the transfer fails."""
+        """Copy a file from a peer into the local cache.
+
+        Return None if the peer lacks it or the transfer fails.
+        """
         reply = self._request(member, {"get": name})
         if not reply.get("digest"):
             return None
-        sock, size = self._sockets()[member.address], reply["size"]
+        sock = self._sockets()[member.address]
+        size = reply["size"]
         try:
             return self._disk.add([name], functools.partial(_receive, sock, size), reply["digest"])
         except (OSError, ReknitError, ValueError):
@@ -130,7 +151,9 @@ class Peers:
     def give(self, member: Member, names: Sequence[str], file: BinaryIO, digest: str) -> None:
         """Send a file to a peer for caching. Failures are ignored."""
         size = os.fstat(file.fileno()).st_size
-        if self._request(member, {"names": list(names), "digest": digest, "size": size}).get("wanted"):
+        if self._request(member, {"names": list(names), "digest": digest, "size": size}).get(
+            "wanted"
+        ):
             try:
                 self._sockets()[member.address].sendfile(file)
             except OSError:
@@ -158,9 +181,16 @@ class Peers:
 
     def _connect(self, member: Member) -> socket.socket:
         here = self._context
-        greeting = Hello(here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker)
+        greeting = Hello(
+            here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker
+        )
         return peer_connection.connect(
-            member, greeting, here.secret, cancelled=lambda: False, made=lambda _sock: None, tls=MutualTls.of(here)
+            member,
+            greeting,
+            here.secret,
+            cancelled=lambda: False,
+            made=lambda _sock: None,
+            tls=MutualTls.of(here),
         )
 
     def _disconnect(self, member: Member) -> None:
@@ -170,7 +200,8 @@ class Peers:
 
     def _sockets(self) -> dict[str, socket.socket]:
         local_state = self._local.__dict__
-        if local_state.get("pid") != os.getpid():  # A forked process must not use its parent's connections.
+        # A forked process must not use its parent's connections.
+        if local_state.get("pid") != os.getpid():
             local_state |= {"pid": os.getpid(), "sockets": {}}
         sockets: dict[str, socket.socket] = local_state["sockets"]
         return sockets
@@ -187,5 +218,7 @@ def _receive(sock: socket.socket, size: int, file: BinaryIO) -> None:
 
 def _members_path(context: WorkerContext) -> Path:
     return Path(
-        tempfile.gettempdir(), f"reknit-members-{os.getuid()}", digest_of_text(f"{context.run} {context.worker}")
+        tempfile.gettempdir(),
+        f"reknit-members-{os.getuid()}",
+        digest_of_text(f"{context.run} {context.worker}"),
     )

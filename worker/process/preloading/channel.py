@@ -55,7 +55,10 @@ Message = Inherited | ImportingTorch | Imported | StartedUp | Ready | Failed | A
 
 
 def send(channel: socket.socket, message: Message) -> bool:
-    """Send a message, and return whether that was possible. A lost message only makes restarts slower."""
+    """Send a message, and return whether that was possible.
+
+    A lost message only makes restarts slower.
+    """
     data = msgpack_codec.encode(message)
     try:
         return len(data) <= _MAX_MESSAGE_BYTES and bool(channel.send(data, socket.MSG_NOSIGNAL))
@@ -71,7 +74,8 @@ def receive(channel: socket.socket) -> Message | None:
     """
     try:
         data = channel.recv(_MAX_MESSAGE_BYTES)
-    except ConnectionResetError:  # The peer has exited without reading a message. Its own can still be read.
+    except ConnectionResetError:
+        # The peer has exited without reading a message. Its own can still be read.
         return receive(channel)
     message: Message | None = msgpack_codec.decode(data, Message) if data else None
     return message

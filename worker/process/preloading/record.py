@@ -18,7 +18,10 @@ SHARED = (
     "reknit.worker.state.api",
     "reknit.worker.state.loops.nested_loops",
 )
-"""The modules that may be imported before a fork, in that order. They start no threads and open no device."""
+"""The modules that may be imported before a fork, in that order.
+
+They start no threads and open no device.
+"""
 TORCH = SHARED[:2]
 
 
@@ -26,10 +29,12 @@ class Import(msgspec.Struct, frozen=True, array_like=True):
     """An import of an installed module that did not happen within the import of another one."""
 
     module: str
-    environment: dict[bytes, bytes | None] = {}  # The script's changes up to that time. `None` removes a variable.
+    # The script's changes up to that time. `None` removes a variable.
+    environment: dict[bytes, bytes | None] = {}
     path: tuple[bytes, ...] = ()  # `sys.path` at that time, if the script had changed it.
     resident_bytes: int = 0  # The memory that the import took.
-    shared: tuple[str, ...] = ()  # The modules of `SHARED` that it loaded under the unchanged environment.
+    # The modules of `SHARED` that it loaded under the unchanged environment.
+    shared: tuple[str, ...] = ()
 
 
 class ImportRecord(msgspec.Struct, frozen=True):
@@ -39,15 +44,22 @@ class ImportRecord(msgspec.Struct, frozen=True):
     shared: tuple[str, ...] = ()  # The modules that the process may inherit from a forkserver.
 
 
-def extend(record: ImportRecord, imports: Iterable[Import] = (), shared: Collection[str] = ()) -> ImportRecord:
+def extend(
+    record: ImportRecord, imports: Iterable[Import] = (), shared: Collection[str] = ()
+) -> ImportRecord:
     """Add imports to a record. A later attempt reports only what its standby had not imported.
 
     If an import now happens under other settings, the rest of the old record is dropped.
     """
     recorded, names = list(record.imports), {*record.shared, *shared}
     for one in imports:
-        index = next((index for index, old in enumerate(recorded) if old.module == one.module), len(recorded))
-        if index == len(recorded) or (recorded[index].environment, recorded[index].path) != (one.environment, one.path):
+        index = next(
+            (index for index, old in enumerate(recorded) if old.module == one.module), len(recorded)
+        )
+        if index == len(recorded) or (recorded[index].environment, recorded[index].path) != (
+            one.environment,
+            one.path,
+        ):
             recorded[index:] = [one]
         names.update(one.shared)
     return ImportRecord(tuple(recorded), tuple(name for name in SHARED if name in names))
@@ -77,25 +89,44 @@ def shared_modules(record: ImportRecord) -> tuple[str, ...]:
 
 
 def standby_imports(
-    record: ImportRecord, *, shared: Collection[str], packages: Collection[str], failed: Collection[str]
+    record: ImportRecord,
+    *,
+    shared: Collection[str],
+    packages: Collection[str],
+    failed: Collection[str],
 ) -> tuple[Import, ...]:
     """Return the imports of a standby process, or an empty tuple if it would save no time.
 
     Args:
         record: The worker's record.
         shared: The modules that the standby inherits.
-        packages: The user's list of packages or modules. If it is not empty, it replaces the recorded selection.
-        failed: The modules whose import has failed in a standby. The list ends before the first of them.
+        packages: The user's list of packages or modules. If it is not empty, it replaces the
+            recorded selection.
+        failed: The modules whose import has failed in a standby. The list ends before the first of
+            them.
     """
     imports = record.imports
     if packages:
-        imports = tuple(one for one in imports if any(f"{one.module}.".startswith(f"{name}.") for name in packages))
-        imports += tuple(Import(name) for name in packages if all(one.module != name for one in imports))
+        imports = tuple(
+            one
+            for one in imports
+            if any(f"{one.module}.".startswith(f"{name}.") for name in packages)
+        )
+        imports += tuple(
+            Import(name) for name in packages if all(one.module != name for one in imports)
+        )
     usable = itertools.takewhile(lambda one: one.module not in failed, imports)
     imports = tuple(one for one in usable if one.module not in shared)
-    return imports if any(one.module.partition(".")[0] not in sys.stdlib_module_names for one in imports) else ()
+    return (
+        imports
+        if any(one.module.partition(".")[0] not in sys.stdlib_module_names for one in imports)
+        else ()
+    )
 
 
 def may_read_rank(imports: Iterable[Import]) -> bool:
     """Return whether the imports include a package that, unlike torch and NumPy, may read ``RANK``."""
-    return not {one.module.partition(".")[0] for one in imports} <= {*sys.stdlib_module_names, *SHARED}
+    return not {one.module.partition(".")[0] for one in imports} <= {
+        *sys.stdlib_module_names,
+        *SHARED,
+    }

@@ -1,7 +1,8 @@
 """Records a script's imports while it starts, with a meta path finder that is removed afterward.
 
-The finder leaves the search to the other finders. It only notes when an outermost import of an installed module begins
-and ends, which tells the effects of that import from those of the script's own code.
+The finder leaves the search to the other finders. It only notes when an outermost import of an
+installed module begins and ends, which tells the effects of that import from those of the script's
+own code.
 """
 
 from __future__ import annotations
@@ -15,7 +16,13 @@ import socket
 import sys
 import threading
 from collections.abc import Sequence
-from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader, SourcelessFileLoader
+from importlib.machinery import (
+    ExtensionFileLoader,
+    ModuleSpec,
+    PathFinder,
+    SourceFileLoader,
+    SourcelessFileLoader,
+)
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -26,7 +33,8 @@ from reknit.worker.process.script_snapshot import is_user_file
 from . import channel
 from .record import SHARED, TORCH, Import
 
-_FILE_LOADERS = (SourceFileLoader, SourcelessFileLoader, ExtensionFileLoader)  # Each module has its own instance.
+# Each module has its own instance.
+_FILE_LOADERS = (SourceFileLoader, SourcelessFileLoader, ExtensionFileLoader)
 _recorder: _Recorder | None = None
 
 
@@ -50,7 +58,9 @@ def start(agent: socket.socket, script_directory: str, inherited: tuple[str, ...
 
 
 def finish() -> bool:
-    """Remove the finder, and tell the agent that the script has started up. Any thread may call this.
+    """Remove the finder, and tell the agent that the script has started up.
+
+    Any thread may call this.
 
     Returns:
         False if nothing was done, because an import is in progress.
@@ -58,7 +68,8 @@ def finish() -> bool:
     global _recorder
     if _recorder is not None and _recorder.is_importing:
         return False
-    recorder, _recorder = _recorder, None
+    recorder = _recorder
+    _recorder = None
     if recorder is not None:
         # Another thread may be iterating over the list, so it is replaced rather than changed.
         sys.meta_path = [finder for finder in sys.meta_path if finder is not recorder]
@@ -73,16 +84,20 @@ class _ProcessState:
     environment: dict[bytes, bytes]
     path: list[str]
     generators: dict[str, object]  # The global generators of the libraries that are loaded.
-    resources: tuple[object, ...]  # The process group and the use of accelerators. Empty if there are none.
+    # The process group and the use of accelerators. Empty if there are none.
+    resources: tuple[object, ...]
 
     @classmethod
     def read(cls) -> _ProcessState:
         generators: dict[str, object] = {"random": random.getstate()}
         resources: tuple[object, ...] = ()
         if (numpy_random := _loaded("numpy.random", "get_state")) is not None:
-            generators["numpy"] = [getattr(part, "tobytes", part.__repr__)() for part in numpy_random.get_state()]
+            generators["numpy"] = [
+                getattr(part, "tobytes", part.__repr__)() for part in numpy_random.get_state()
+            ]
         if (torch := _loaded("torch", "distributed")) is not None:
-            state = torch.default_generator.get_state()  # No operator may run, because torch.compile may be tracing.
+            # No operator may run, because torch.compile may be tracing.
+            state = torch.default_generator.get_state()
             generators["torch"] = ctypes.string_at(state.data_ptr(), state.numel())
             has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
             resources = ("process group",) * has_group + torch_internals.accelerator_use()
@@ -97,7 +112,8 @@ class _Recorder:
         self._latest = dataclasses.replace(self._initial, path=[script_directory, *sys.path])
         self.is_importing = self._has_stopped = self._has_changed_path = False
         self._script_environment: dict[bytes, bytes | None] = {}
-        self._used_generators: set[str] = set()  # Those that the script's own code has seeded or drawn from.
+        # Those that the script's own code has seeded or drawn from.
+        self._used_generators: set[str] = set()
         self._shareable: set[str] = set()
         self._late_packages: set[str] = set()
 
@@ -106,28 +122,44 @@ class _Recorder:
         if os.getpid() == self._owner[0]:
             channel.send(self._agent, channel.StartedUp())
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         """Return what the other finders return. Implements ``MetaPathFinder``."""
-        if (self.is_importing and name not in SHARED) or (os.getpid(), threading.get_ident()) != self._owner:
+        if (self.is_importing and name not in SHARED) or (
+            os.getpid(),
+            threading.get_ident(),
+        ) != self._owner:
             return None
         if name == "torch":
             channel.send(self._agent, channel.ImportingTorch())
         if self._has_stopped or self not in sys.meta_path:
             return None
         finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (finder.find_spec(name, path, target) for finder in finders if hasattr(finder, "find_spec"))
+        specs = (
+            finder.find_spec(name, path, target)
+            for finder in finders
+            if hasattr(finder, "find_spec")
+        )
         if (spec := next((spec for spec in specs if spec is not None), None)) is None:
             return None
         if name in SHARED:
             self._note_shareable(spec)
-        if not self.is_importing and type(spec.loader) in _FILE_LOADERS and not is_user_file(spec.origin or ""):
+        if (
+            not self.is_importing
+            and type(spec.loader) in _FILE_LOADERS
+            and not is_user_file(spec.origin or "")
+        ):
             self._observe(name, spec.loader)
         return spec
 
     def _note_shareable(self, spec: ModuleSpec) -> None:
         """Note whether a forkserver would load the same module in the same way."""
-        # torch imports NumPy itself, and may have set variables by then. reknit reads none on import.
-        is_exempt = spec.name.startswith("reknit") or (spec.name == "numpy" and "torch" in sys.modules)
+        # torch imports NumPy itself, and may have set variables by then. reknit reads none on
+        # import.
+        is_exempt = spec.name.startswith("reknit") or (
+            spec.name == "numpy" and "torch" in sys.modules
+        )
         is_same = is_exempt or dict(os.environb) == self._initial.environment
         if spec.name in TORCH:
             theirs = PathFinder.find_spec(spec.name, self._initial.path)
@@ -135,16 +167,24 @@ class _Recorder:
         (self._shareable.add if is_same else self._shareable.discard)(spec.name)
 
     def _observe(self, name: str, loader: Any) -> None:
-        """Record the import when the loader executes the module. The caller may also have only looked for it."""
+        """Record the import when the loader executes the module.
+
+        The caller may also have only looked for it.
+        """
         before = self._read()  # An extension module already runs when it is created.
 
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
-            if self.is_importing or self._has_stopped or (os.getpid(), threading.get_ident()) != self._owner:
+            if (
+                self.is_importing
+                or self._has_stopped
+                or (os.getpid(), threading.get_ident()) != self._owner
+            ):
                 loader.exec_module(module)
                 return
             self._note_script_changes(before)
-            known, resident = sys.modules.keys() - {name}, _resident_bytes()
+            known = sys.modules.keys() - {name}
+            resident = _resident_bytes()
             self.is_importing = True
             try:
                 loader.exec_module(module)
@@ -165,20 +205,25 @@ class _Recorder:
     def _note_script_changes(self, now: _ProcessState) -> None:
         latest = self._latest
         self._script_environment |= {
-            name: now.environment.get(name) for name in _changed(latest.environment, now.environment)
+            name: now.environment.get(name)
+            for name in _changed(latest.environment, now.environment)
         }
         self._used_generators |= _changed(latest.generators, now.generators)
         self._has_changed_path |= now.path != latest.path
 
-    def _report(self, name: str, before: _ProcessState, known: set[str], resident_bytes: int) -> None:
-        after, loaded = self._latest, sys.modules.keys() - known
+    def _report(
+        self, name: str, before: _ProcessState, known: set[str], resident_bytes: int
+    ) -> None:
+        after = self._latest
+        loaded = sys.modules.keys() - known
         cannot_be_repeated = (
             after.resources != before.resources
             or _changed(before.generators, after.generators) & self._used_generators
             or _changed(before.environment, after.environment) & self._script_environment.keys()
             or any(map(_is_user_module, loaded))
         )
-        # A package that is first imported this late may depend on the process group or on the current device.
+        # A package that is first imported this late may depend on the process group or on the
+        # current device.
         if before.resources and "." not in name and name != "reknit":
             self._late_packages.add(name)
         if cannot_be_repeated or self._has_stopped:
@@ -186,7 +231,9 @@ class _Recorder:
         elif name.partition(".")[0] not in self._late_packages:
             shared = () if self._script_environment else tuple(loaded & self._shareable)
             path = tuple(map(os.fsencode, map(str, before.path))) if self._has_changed_path else ()
-            recorded = Import(name, dict(self._script_environment), path, max(0, resident_bytes), shared)
+            recorded = Import(
+                name, dict(self._script_environment), path, max(0, resident_bytes), shared
+            )
             self._has_stopped = not channel.send(self._agent, channel.Imported(recorded))
 
 
@@ -204,7 +251,12 @@ def _is_user_module(name: str) -> bool:
     module = sys.modules.get(name)
     file = vars(module).get("__file__") if issubclass(type(module), ModuleType) else None
     # Some of torch's modules have a file name without a directory.
-    return isinstance(file, str) and os.sep in file and "/site-packages/" not in file and is_user_file(file)
+    return (
+        isinstance(file, str)
+        and os.sep in file
+        and "/site-packages/" not in file
+        and is_user_file(file)
+    )
 
 
 def _resident_bytes() -> int:

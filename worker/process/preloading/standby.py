@@ -31,9 +31,16 @@ class StandbyPlan:
 
 
 def stand_by(
-    plan: StandbyPlan, agent: socket.socket, *, argv: Sequence[str], script_directory: str, until: socket.socket
+    plan: StandbyPlan,
+    agent: socket.socket,
+    *,
+    argv: Sequence[str],
+    script_directory: str,
+    until: socket.socket,
 ) -> tuple[channel.Activate, bool]:
-    """Repeat the imports, and wait for the activation. The process exits if an import fails or the agent has gone.
+    """Repeat the imports, and wait for the activation.
+
+    The process exits if an import fails or the agent has gone.
 
     Args:
         plan: What to import.
@@ -60,13 +67,21 @@ def stand_by(
         activation = channel.receive(agent)
     if not isinstance(activation, channel.Activate):
         os._exit(1)
-    return activation, _packages() != packages or any(one.environment or one.path for one in plan.imports)
+    return activation, _packages() != packages or any(
+        one.environment or one.path for one in plan.imports
+    )
 
 
 def _repeat(one: Import, script_directory: str, agent: socket.socket) -> None:
-    """Import a module under the script's settings. Afterward, undo these, but keep what the import has changed."""
+    """Import a module under the script's settings.
+
+    Afterward, undo these, but keep what the import has changed.
+    """
     replaced = {name: os.environb.get(name) for name in one.environment}
-    own_path, path = list(sys.path), [os.fsdecode(entry) for entry in one.path] or [script_directory, *sys.path]
+    own_path, path = (
+        list(sys.path),
+        [os.fsdecode(entry) for entry in one.path] or [script_directory, *sys.path],
+    )
     _update_environment(one.environment)
     sys.path[:] = path
     try:
@@ -76,7 +91,11 @@ def _repeat(one: Import, script_directory: str, agent: socket.socket) -> None:
         os._exit(1)
     _update_environment(replaced)
     first = next((index for index, entry in enumerate(sys.path) if entry in path), 0)
-    sys.path[:] = [*sys.path[:first], *own_path, *(entry for entry in sys.path[first:] if entry not in path)]
+    sys.path[:] = [
+        *sys.path[:first],
+        *own_path,
+        *(entry for entry in sys.path[first:] if entry not in path),
+    ]
 
 
 def _update_environment(values: Mapping[bytes, bytes | None]) -> None:
@@ -111,7 +130,10 @@ def _first_to_be_killed() -> Iterator[None]:
 
 @contextmanager
 def _low_priority_until_message(agent: socket.socket) -> Iterator[None]:
-    """Leave the CPUs to training. A standby that is activated in the middle of an import must not stay slow."""
+    """Leave the CPUs to training.
+
+    A standby that is activated in the middle of an import must not stay slow.
+    """
     done = threading.Event()
 
     def watch() -> None:
@@ -129,7 +151,10 @@ def _low_priority_until_message(agent: socket.socket) -> Iterator[None]:
 
 @contextmanager
 def _discarding_output() -> Iterator[None]:
-    """Discard stdout and stderr. The output of the first attempt shows what the packages print on import."""
+    """Discard stdout and stderr.
+
+    The output of the first attempt shows what the packages print on import.
+    """
     kept = {number: os.dup(number) for number in (1, 2)}
     with Path(os.devnull).open("wb") as devnull:
         for number in kept:

@@ -1,19 +1,21 @@
 """One worker's side of the ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
 
-Ring positions (``place`` in the code) are numbered from the worker that computes the first micro-batch. Let L be the
-position of the worker that computes the last micro-batch. The workers at positions 0 to L each add their gradients to a
-chunk's partial sum. The fully reduced chunk is then forwarded from position L until every worker has received it.
-Workers after position L have no micro-batches and only forward reduced chunks. Connections preserve order, so an
-out-of-order frame is a protocol error.
+Ring positions (``place`` in the code) are numbered from the worker that computes the first
+micro-batch. Let L be the position of the worker that computes the last micro-batch. The workers at
+positions 0 to L each add their gradients to a chunk's partial sum. The fully reduced chunk is then
+forwarded from position L until every worker has received it. Workers after position L have no
+micro-batches and only forward reduced chunks. Connections preserve order, so an out-of-order frame
+is a protocol error.
 
-A control message is sent after the last chunk, so it can include information about the computed micro-batches. No
-worker commits the step before receiving this message. If L is 0, the only active worker does not depend on the other
-workers and could get several steps ahead of them. To prevent this, it waits until the control message has passed
-through every worker, which confirms that all of them have the result.
+A control message is sent after the last chunk, so it can include information about the computed
+micro-batches. No worker commits the step before receiving this message. If L is 0, the only active
+worker does not depend on the other workers and could get several steps ahead of them. To prevent
+this, it waits until the control message has passed through every worker, which confirms that all of
+them have the result.
 
-A worker can reduce the first chunks of its last micro-batch while the backward pass is still running (see
-`GradientChunkSource`). While waiting for its next local chunk, the worker continues to receive reduced chunks
-and partial sums.
+A worker can reduce the first chunks of its last micro-batch while the backward pass is still
+running (see `GradientChunkSource`). While waiting for its next local chunk, the worker continues to
+receive reduced chunks and partial sums.
 """
 
 from __future__ import annotations
@@ -47,9 +49,13 @@ if TYPE_CHECKING:
 C = TypeVar("C", StepRequests, StepDecision)
 
 WINDOW = 8
-"""If this many chunks are queued for sending, the first worker prefers receiving results to producing more chunks."""
+"""If this many chunks are queued for sending, the first worker prefers receiving results to
+producing more chunks.
+"""
 _TAIL = 16 << 10
-"""Small chunks within this many bytes of the end are sent in one system call with the control message."""
+"""Small chunks within this many bytes of the end are sent in one system call with the control
+message.
+"""
 _ALL = sys.maxsize
 """A byte offset or a chunk index beyond the end of any buffer."""
 
@@ -73,7 +79,8 @@ class Route:
 def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
     """Compute a worker's position in the all-reduce from the micro-batch ranges that the workers own.
 
-    The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order of their workers.
+    The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order
+    of their workers.
     """
     start = ring.index(owners[0].worker)
     rotated = [*ring[start:], *ring[:start]]
@@ -87,7 +94,8 @@ def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
 class GradientChunkSource(Protocol):
     """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
 
-    `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer requests all of them.
+    `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer
+    requests all of them.
     """
 
     @property
@@ -98,11 +106,15 @@ class GradientChunkSource(Protocol):
         """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
 
         Raises:
-            ReknitError: The membership has changed, or chunks that were returned earlier were wrong.
+            ReknitError: The membership has changed, or chunks that were returned earlier were
+                wrong.
         """
 
     def wait(self, end: int) -> None:
-        """Block until these bytes are ready or `partial` changes. Raises the same errors as `ready`."""
+        """Block until these bytes are ready or `partial` changes.
+
+        Raises the same errors as `ready`.
+        """
 
     def fileno(self) -> int:
         """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
@@ -121,18 +133,23 @@ class Reduction:
     chain: int  # The rolling hash of all earlier results.
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
     own: Callable[[], Sequence[SlotSum]]
-    requests: Callable[[], StepRequests]  # Blocks until this worker can contribute to the control message.
+    # Blocks until this worker can contribute to the control message.
+    requests: Callable[[], StepRequests]
     decide: Callable[[StepRequests], StepDecision]  # Called only on the owner of the last slot.
     blocks: Blocks = dataclasses.field(default_factory=Blocks)
-    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has no weights). This is
-    # only called if a single worker owns all slots, because no other worker would check its weights.
+    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has
+    # no weights). This is only called if a single worker owns all slots, because no other worker
+    # would check its weights.
     weights_digest: Callable[[], int] = lambda: 0
     arrivals: GradientChunkSource | None = None  # If None, only complete slots are used.
-    own_shape: Callable[[], Shape] | None = None  # Returns the shape of this worker's slots. By default it is `shape`.
+    # Returns the shape of this worker's slots. By default it is `shape`.
+    own_shape: Callable[[], Shape] | None = None
     take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
     announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
-    on_device: torch.Tensor | None = None  # The gradients of the result, if the transport leaves them on the device.
-    open_block: Buffer | None = None  # A buffer from `take` for a block that is divided among workers.
+    # The gradients of the result, if the transport leaves them on the device.
+    on_device: torch.Tensor | None = None
+    # A buffer from `take` for a block that is divided among workers.
+    open_block: Buffer | None = None
     chunks: tuple[Chunk, ...] = ()
     _result: Buffer | None = dataclasses.field(default=None, init=False)
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
@@ -151,7 +168,10 @@ class Reduction:
 
     @property
     def result(self) -> Buffer:
-        """The buffer for the result. It is allocated on first use, so that it can reuse the buffer of a block."""
+        """The buffer for the result.
+
+        It is allocated on first use, so that it can reuse the buffer of a block.
+        """
         if self._result is None:
             self._result = self.take(self.shape)
         return self._result
@@ -182,8 +202,15 @@ class Reduction:
     def _receive_shape(self, header: Header) -> None:
         assert self.previous is not None
         payload = self.previous.receive_payload(header)
-        if header.step != self.step or self.route.place == 0 or any(self._frames.values()) or self._reduced:
-            raise LinkBroken("previous", f"protocol error: unexpected {header} during step {self.step}")
+        if (
+            header.step != self.step
+            or self.route.place == 0
+            or any(self._frames.values())
+            or self._reduced
+        ):
+            raise LinkBroken(
+                "previous", f"protocol error: unexpected {header} during step {self.step}"
+            )
         if self.route.place + 1 < self.route.size:
             self._send(Kind.SHAPE, 0, 0, payload)
         self._take_shape(payload)
@@ -208,11 +235,14 @@ class Reduction:
         Transports other than TCP call this before they reduce the gradients.
 
         Raises:
-            SchemaMismatch: If this worker's buffers contain different tensors than those of the first worker.
+            SchemaMismatch: If this worker's buffers contain different tensors than those of the
+                first worker.
         """
         own = self.local_sums(1)
         announced = self._shape_announcement() if self.route.place == 0 else b""
-        announced, *_ = all_gather(self.route.place, self.route.size, self.previous, self.following, announced)
+        announced, *_ = all_gather(
+            self.route.place, self.route.size, self.previous, self.following, announced
+        )
         if announced and self.route.place > 0:
             self._take_shape(announced)
         if own:
@@ -229,14 +259,19 @@ class Reduction:
         return own
 
     @np.errstate(invalid="ignore", over="ignore")
-    def conclude(self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes) -> tuple[StepDecision, int]:
+    def conclude(
+        self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes
+    ) -> tuple[StepDecision, int]:
         """Reduce the trailer and exchange the control message, after another transport has reduced the gradients.
 
-        `sent` and `received` are checksums of the partial sums that have left and reached this worker.
+        `sent` and `received` are checksums of the partial sums that have left and reached this
+        worker.
         """
         self._sent.update(sent)
         self._received.update(received)
-        return self._exchange(digest, sum(chunk.end <= self.shape.gradient_bytes for chunk in self.chunks))
+        return self._exchange(
+            digest, sum(chunk.end <= self.shape.gradient_bytes for chunk in self.chunks)
+        )
 
     @property
     def receives_open_block(self) -> bool:
@@ -246,12 +281,15 @@ class Reduction:
     @property
     def sends_open_block(self) -> bool:
         """Whether the next worker continues a block whose first slots belong to this worker or an earlier one."""
-        return self.route.place < self.route.last and self.blocks.is_open(self.route.before + self.route.own)
+        return self.route.place < self.route.last and self.blocks.is_open(
+            self.route.before + self.route.own
+        )
 
     def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[StepDecision, int]:
         """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
         self._reduced = first
-        # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here are rejected.
+        # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here
+        # are rejected.
         self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
         if self.receives_open_block:
             self._frames[Kind.OPEN_BLOCK] = first
@@ -274,7 +312,8 @@ class Reduction:
 
     def _next_local_buffers(self, end: int) -> Sequence[SlotSum] | None:
         """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
-        route, frames = self.route, self._frames
+        route = self.route
+        frames = self._frames
         summed = frames.get(Kind.REDUCE, end + 1)
         while self._reduced < summed:
             results = route.place != route.last and frames[Kind.FINAL] < self._reduced
@@ -291,7 +330,10 @@ class Reduction:
         return self.chunks[self._reduced].end if self._reduced < len(self.chunks) else _ALL
 
     def _local_buffers(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
-        """Return this worker's sums once `end` bytes are ready. Without `blocking`, this may return None."""
+        """Return this worker's sums once `end` bytes are ready.
+
+        Without `blocking`, this may return None.
+        """
         arrivals = self.arrivals
         if arrivals is None and self._complete_slots is None:
             self._complete_slots = self.own()
@@ -310,7 +352,9 @@ class Reduction:
         """Return whether the send queue to the next worker is full while an incoming frame is waiting."""
         assert self.previous is not None
         assert self.following is not None
-        return self.following.issued - self.following.done >= WINDOW and bool(_readable(0, self.previous))
+        return self.following.issued - self.following.done >= WINDOW and bool(
+            _readable(0, self.previous)
+        )
 
     def _link_is_readable(self) -> bool:
         """Wait for an incoming frame or a new local gradient chunk, and return whether a frame has arrived."""
@@ -340,7 +384,11 @@ class Reduction:
         elif is_control:
             self._incoming_requests = self.previous.receive_payload(header)
         else:
-            own = self._local_buffers(self._next_end, blocking=False) if header.piece == self._reduced else None
+            own = (
+                self._local_buffers(self._next_end, blocking=False)
+                if header.piece == self._reduced
+                else None
+            )
             if own is None:
                 self._receive(self.chunks[header.piece])
             else:
@@ -348,13 +396,15 @@ class Reduction:
 
     def _add(self, link: Link | None, own: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
         """Add this worker's gradients to the next chunk's partial sum (read from `link`, if given) and send it."""
-        number, route = self._reduced, self.route
+        number = self._reduced
+        route = self.route
         if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
             self._check_shape()
         chunk = self.chunks[number]
         mine = self.result[chunk.start : chunk.end]
         final = route.place == route.last
-        # A reservation must be followed by its own frame, and the only sum of the first worker is sent without a copy.
+        # A reservation must be followed by its own frame, and the only sum of the first worker is
+        # sent without a copy.
         reserves = not (final or self.sends_open_block or (route.place == 0 and len(own) == 1))
         out = self._reserve_buffer(mine) if reserves else mine
         total = None if route.place == 0 else mine if link is None else link.payload(mine)
@@ -362,7 +412,9 @@ class Reduction:
         _hash_transfers(self._received, self.previous, open_block, total)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-            return addition.add(chunk.dtype, left, right, out if target == "total" else self._open_block(chunk))
+            return addition.add(
+                chunk.dtype, left, right, out if target == "total" else self._open_block(chunk)
+            )
 
         terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
         total, open_block = self.blocks.add(total, open_block, terms, add)
@@ -385,29 +437,40 @@ class Reduction:
     def _open_block(self, chunk: Chunk) -> Buffer:
         """Return the memory for a chunk of the sum of the open block."""
         if not (self.receives_open_block or self.sends_open_block):
-            return np.empty(chunk.nbytes, np.uint8)  # The block is added to the total before the next chunk.
+            # The block is added to the total before the next chunk.
+            return np.empty(chunk.nbytes, np.uint8)
         if self.open_block is None:
             self.open_block = self.take(self.shape)
         return self.open_block[chunk.start : chunk.end]
 
     def _conclude(self, after: int) -> None:
         """Add this worker's requests to the control message, which the last active worker turns into a decision."""
-        route, number = self.route, len(self.chunks)
+        route = self.route
+        number = len(self.chunks)
         requests = self.requests()
         if route.place > 0:
             incoming = decode_control(self._incoming_requests, StepRequests)
-            compare_digests(incoming, self.step, chain=self.chain, weights=requests.weights, state=requests.state)
+            compare_digests(
+                incoming,
+                self.step,
+                chain=self.chain,
+                weights=requests.weights,
+                state=requests.state,
+            )
             if incoming.sent != self._received.intdigest():
                 reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
             requests = step_agreement.merge(incoming, requests)
         if route.place != route.last:
             requests = replace(requests, sent=self._sent.intdigest())
-            self._send(Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests))
+            self._send(
+                Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests)
+            )
         else:
             self._step_decision = replace(self.decide(requests), after=after)
             self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._step_decision))
-        if route.last == 0 and self.previous is not None:  # The only active worker waits for the message to return.
+        # The only active worker waits for the message to return.
+        if route.last == 0 and self.previous is not None:
             self._frames[Kind.FINAL] = number
             header = self.previous.receive_header()
             self._check(header)
@@ -421,8 +484,8 @@ class Reduction:
         if decision.after != after:
             raise LinkBroken(
                 "previous",
-                f"diverged: the result of step {self.step} has rolling hash {after:016x} on this worker, but "
-                f"{decision.after:016x} on the last active worker",
+                f"diverged: the result of step {self.step} has rolling hash {after:016x} on this "
+                f"worker, but {decision.after:016x} on the last active worker",
                 diverged=True,
             )
         if self.route.forwards_result or self.route.last == 0:
@@ -442,7 +505,10 @@ class Reduction:
         return view
 
     def _reserve_buffer(self, otherwise: Buffer) -> Buffer:
-        """Reserve shared memory for the next outgoing chunk, or return `otherwise`. Call `_forward` next."""
+        """Reserve shared memory for the next outgoing chunk, or return `otherwise`.
+
+        Call `_forward` next.
+        """
         place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
         self._in_shared_memory = place is not None
         return otherwise if place is None else place
@@ -468,7 +534,11 @@ class Reduction:
     def _check(self, header: Header) -> None:
         want = self._frames.get(header.kind)
         covered = self.slots if header.kind is Kind.FINAL else self.route.before
-        size = None if want is None or header.piece >= len(self.chunks) else self.chunks[header.piece].nbytes
+        size = (
+            None
+            if want is None or header.piece >= len(self.chunks)
+            else self.chunks[header.piece].nbytes
+        )
         if (
             want is None
             or header.step != self.step
@@ -476,17 +546,26 @@ class Reduction:
             or header.coverage != covered
             or (size is not None and header.length != size)
             or (size is None and header.kind is Kind.OPEN_BLOCK)
-            or (size is not None and header.kind is Kind.REDUCE and self._frames.get(Kind.OPEN_BLOCK, _ALL) <= want)
+            or (
+                size is not None
+                and header.kind is Kind.REDUCE
+                and self._frames.get(Kind.OPEN_BLOCK, _ALL) <= want
+            )
         ):
             raise LinkBroken(
                 "previous",
-                f"protocol error: received {header}, expected step {self.step}, chunk {want}, coverage {covered}, "
-                f"{size} bytes",
+                f"protocol error: received {header}, expected step {self.step}, chunk {want}, "
+                f"coverage {covered}, {size} bytes",
             )
 
 
-def _hash_transfers(digest: xxhash.xxh3_64, link: Link | None, *partial_sums: Buffer | None) -> None:
-    """Add the partial sums that cross a link's socket to a digest. Shared memory involves no transfer to verify."""
+def _hash_transfers(
+    digest: xxhash.xxh3_64, link: Link | None, *partial_sums: Buffer | None
+) -> None:
+    """Add the partial sums that cross a link's socket to a digest.
+
+    Shared memory involves no transfer to verify.
+    """
     for values in partial_sums:
         if link is not None and values is not None and not link.uses_shared_memory(values.nbytes):
             digest.update(values.data)
@@ -496,7 +575,11 @@ def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) ->
     poll = select.poll()
     for source in sources:
         poll.register(source.fileno(), select.POLLIN)
-    buffered = [source.fileno() for source in sources if isinstance(source, Link) and source.has_buffered_input]
+    buffered = [
+        source.fileno()
+        for source in sources
+        if isinstance(source, Link) and source.has_buffered_input
+    ]
     return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]
 
 
@@ -507,20 +590,35 @@ def decode_control(payload: bytes, kind: type[C]) -> C:
     except WireError as error:
         raise LinkBroken("previous", str(error)) from error
     if not isinstance(value, kind):
-        raise LinkBroken("previous", f"the control message contains {type(value).__name__}, expected {kind.__name__}")
+        raise LinkBroken(
+            "previous",
+            f"the control message contains {type(value).__name__}, expected {kind.__name__}",
+        )
     return value
 
 
-def compare_digests(other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0) -> None:
-    """Raise `LinkBroken` if a peer's state digests differ from this worker's. A digest of 0 is not compared."""
+def compare_digests(
+    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0
+) -> None:
+    """Raise `LinkBroken` if a peer's state digests differ from this worker's.
+
+    A digest of 0 is not compared.
+    """
     if other.chain != chain:
-        why = f"the rolling hash before step {step} is {other.chain:016x} on the peer, but {chain:016x} on this worker"
+        why = (
+            f"the rolling hash before step {step} is {other.chain:016x} on the peer, but "
+            f"{chain:016x} on this worker"
+        )
     elif other.weights and weights and other.weights != weights:
         why = (
-            f"the weight digest for step {step} is {other.weights:016x} on the peer, but {weights:016x} on this worker"
+            f"the weight digest for step {step} is {other.weights:016x} on the peer, but "
+            f"{weights:016x} on this worker"
         )
     elif other.state and state and other.state != state:
-        why = f"the optimizer digest for step {step} is {other.state:016x} on the peer, but {state:016x} on this worker"
+        why = (
+            f"the optimizer digest for step {step} is {other.state:016x} on the peer, but "
+            f"{state:016x} on this worker"
+        )
     else:
         return
     raise LinkBroken("previous", f"diverged: {why}", diverged=True)

@@ -1,13 +1,14 @@
 """An all-reduce transport that reduces the gradients on their device, over a torch process group such as NCCL.
 
-In each step, the workers first confirm over their ring connections that they have gradients. `OrderedReduce` then
-reduces them over the process group, bucket by bucket. With ``--overlap``, it starts while the backward pass is running.
-Finally, the trailer and the control message are sent over the ring connections, as in the TCP transport.
+In each step, the workers first confirm over their ring connections that they have gradients.
+`OrderedReduce` then reduces them over the process group, bucket by bucket. With ``--overlap``, it
+starts while the backward pass is running. Finally, the trailer and the control message are sent
+over the ring connections, as in the TCP transport.
 
-Blocking process group calls run on a helper thread, so that the ring thread can monitor the connections. If a
-connection fails, the process group and the helper thread are abandoned, and new ones are created when the ring is
-rebuilt. The groups are not registered with ``torch.distributed``, so they cannot interfere with each other or with the
-script's own groups.
+Blocking process group calls run on a helper thread, so that the ring thread can monitor the
+connections. If a connection fails, the process group and the helper thread are abandoned, and new
+ones are created when the ring is rebuilt. The groups are not registered with ``torch.distributed``,
+so they cannot interfere with each other or with the script's own groups.
 """
 
 from __future__ import annotations
@@ -61,9 +62,13 @@ GroupFactory = Callable[[Store, int, int, torch.device], Group]
 """Creates a process group from a store, a rank, a size and this worker's device. It may block."""
 
 EXCHANGE_TIMEOUT = 60.0
-"""Seconds after which the transfer of one bucket times out. The all-reduce as a whole has no time limit."""
+"""Seconds after which the transfer of one bucket times out.
+
+The all-reduce as a whole has no time limit.
+"""
 _SETTINGS = {
-    "TORCH_NCCL_BLOCKING_WAIT": "1",  # The watchdog thread would terminate the process when a peer dies.
+    # The watchdog thread would terminate the process when a peer dies.
+    "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
@@ -73,8 +78,9 @@ _SETTINGS = {
 class RendezvousStore(Store):
     """A ``torch.distributed`` store that exchanges rendezvous data through one all-gather over the ring.
 
-    Each worker contributes the first value that it sets, or nothing if it reads first. With NCCL, rank 0 sets an ID and
-    the other ranks read it. Only workers that are connected in the same ring can therefore form a group.
+    Each worker contributes the first value that it sets, or nothing if it reads first. With NCCL,
+    rank 0 sets an ID and the other ranks read it. Only workers that are connected in the same ring
+    can therefore form a group.
 
     Args:
         exchange: All-gathers one item from each worker. It may block.
@@ -92,7 +98,10 @@ class RendezvousStore(Store):
         return self._values
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Share a key and its value with the other workers. Only the first value that is set is shared."""
+        """Share a key and its value with the other workers.
+
+        Only the first value that is set is shared.
+        """
         self._rendezvous((key, value.encode() if isinstance(value, str) else bytes(value)))
 
     def get(self, key: str) -> bytes:
@@ -100,7 +109,10 @@ class RendezvousStore(Store):
         return self._rendezvous()[key]
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002 - `Store` requires it.
-        """Wait until the keys are set. `timeout` is ignored, because the ring's connections have their own."""
+        """Wait until the keys are set.
+
+        `timeout` is ignored, because the ring's connections have their own.
+        """
         for key in keys:
             self.get(key)
 
@@ -108,8 +120,8 @@ class RendezvousStore(Store):
 class NcclGroup:
     """A process group with one GPU for each worker.
 
-    The membership service decides which workers have failed, so torch must not terminate the process when a group
-    breaks. Environment variables that the user has set take precedence.
+    The membership service decides which workers have failed, so torch must not terminate the
+    process when a group breaks. Environment variables that the user has set take precedence.
     """
 
     def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
@@ -120,7 +132,8 @@ class NcclGroup:
         torch_internals.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
         self._backend = kind(store, rank, size, options)
         self._device = device
-        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
+        self._previous = (rank - 1) % size
+        self._next = (rank + 1) % size
         with torch.accelerator.device_index(device.index):
             self._backend.eager_connect_single_device(device)
 
@@ -143,17 +156,23 @@ class GlooGroup:
     def __init__(self, store: Store, rank: int, size: int, _device: torch.device) -> None:
         kind: Any = dist.ProcessGroupGloo
         self._backend = kind(store, rank, size, timedelta(seconds=EXCHANGE_TIMEOUT))
-        self._previous, self._next = (rank - 1) % size, (rank + 1) % size
+        self._previous = (rank - 1) % size
+        self._next = (rank + 1) % size
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
         """Send tensors to the next worker and receive tensors from the previous one."""
-        receiving = [self._backend.recv([tensor], self._previous, tag) for tag, tensor in enumerate(into)]
+        receiving = [
+            self._backend.recv([tensor], self._previous, tag) for tag, tensor in enumerate(into)
+        ]
         sending = [self._backend.send([tensor], self._next, tag) for tag, tensor in enumerate(out)]
         for work in (*receiving, *sending):
             work.wait()
 
     def abort(self) -> None:
-        """Do nothing, because gloo cannot cancel operations. They fail when the peer exits, or they time out."""
+        """Do nothing, because gloo cannot cancel operations.
+
+        They fail when the peer exits, or they time out.
+        """
 
     def check(self) -> None:
         """Do nothing, because `exchange` raises gloo's errors."""
@@ -167,7 +186,10 @@ def abort_group(group: Group) -> threading.Thread:
 
 
 BUCKET_BYTES = 32 << 20
-"""The size of one transfer. It is close to DDP's default, and a multiple of the chunk size of the flat buffer."""
+"""The size of one transfer.
+
+It is close to DDP's default, and a multiple of the chunk size of the flat buffer.
+"""
 _DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
 Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
@@ -175,16 +197,19 @@ Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 def outgoing_buckets(tick: int, place: int, route: Route, count: int) -> list[int]:
     """Return the buckets that the worker at ring position `place` sends in iteration `tick` of the all-reduce."""
     ends = route.last + route.size - 1
-    return [tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count]
+    return [
+        tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count
+    ]
 
 
 class OrderedReduce:
     """An all-reduce of tensors on a device that adds gradients in the same order as the TCP `Reduction`.
 
-    The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size`` positions: it starts
-    at position 0, is fully reduced at position ``last``, and is then forwarded to every worker. Position p belongs to
-    the worker at ``p % size`` in the ring, and bucket n leaves it in tick ``n + p``. In each tick, a worker thus sends
-    and receives the partial sums of at most one bucket and one fully reduced bucket, so no headers are needed.
+    The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size``
+    positions: it starts at position 0, is fully reduced at position ``last``, and is then forwarded
+    to every worker. Position p belongs to the worker at ``p % size`` in the ring, and bucket n
+    leaves it in tick ``n + p``. In each tick, a worker thus sends and receives the partial sums of
+    at most one bucket and one fully reduced bucket, so no headers are needed.
 
     Attributes:
         total: The bytes of the gradient sections of the result.
@@ -206,9 +231,12 @@ class OrderedReduce:
 
         Args:
             exchange: See `Group.exchange`. It is not called if this is the only worker.
-            await_backward: Makes the current stream wait for the kernels that the training thread has launched.
+            await_backward: Makes the current stream wait for the kernels that the training thread
+                has launched.
         """
-        work, route, count = self._work, self._work.route, len(self._buckets)
+        work = self._work
+        route = self._work.route
+        count = len(self._buckets)
         for tick in range(count + route.last + route.size - 1):
             number = tick - route.place
             if route.place <= route.last and 0 <= number < count:
@@ -216,7 +244,9 @@ class OrderedReduce:
                 await_backward()
                 self._add(self._buckets[number], own)
             out = self._transfers(tick, route.place, open_block=work.sends_open_block)
-            into = self._transfers(tick, (route.place - 1) % route.size, open_block=work.receives_open_block)
+            into = self._transfers(
+                tick, (route.place - 1) % route.size, open_block=work.receives_open_block
+            )
             if route.size > 1 and (out or into):
                 exchange(out, into)
 
@@ -224,7 +254,8 @@ class OrderedReduce:
     def protecting_buffers(self, stream: torch.Stream) -> Iterator[None]:
         """Keep the allocator from reusing the buffers of an abandoned all-reduce until `stream` has finished.
 
-        The abort of the process group releases the kernels behind a failed transfer, which then write to the buffers.
+        The abort of the process group releases the kernels behind a failed transfer, which then
+        write to the buffers.
         """
         try:
             yield
@@ -236,7 +267,8 @@ class OrderedReduce:
 
     def _transfers(self, tick: int, sender: int, *, open_block: bool) -> list[torch.Tensor]:
         """Return this worker's memory for the tensors that the worker at position `sender` sends in a tick."""
-        route, tensors = self._work.route, []
+        route = self._work.route
+        tensors = []
         for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
             if open_block and tick - number < route.last:
                 tensors.append(_view(self._open_block, self._buckets[number]))
@@ -245,7 +277,8 @@ class OrderedReduce:
 
     def _add(self, bucket: Chunk, own: Sequence[SlotSum]) -> None:
         """Add this worker's gradients to the partial sums of one bucket."""
-        work, out = self._work, _view(self.total, bucket)
+        work = self._work
+        out = _view(self.total, bucket)
         scratch = _view(self._open_block, bucket) if len(self._open_block) else None
         total = out if work.route.place > 0 else None
         open_block = scratch if work.receives_open_block else None
@@ -254,7 +287,11 @@ class OrderedReduce:
         def add(left: torch.Tensor, right: torch.Tensor, target: Target) -> torch.Tensor:
             return torch.add(left, right, out=out if target == "total" else scratch)
 
-        terms = [(item.slots, _view(item.on_device, bucket)) for item in own if item.on_device is not None]
+        terms = [
+            (item.slots, _view(item.on_device, bucket))
+            for item in own
+            if item.on_device is not None
+        ]
         total, open_block = work.blocks.add(total, open_block, terms, add)
         for value, memory in ((open_block, scratch), (total, out)):
             if value is not None and memory is not None:
@@ -271,8 +308,8 @@ def _view(data: torch.Tensor, bucket: Chunk) -> torch.Tensor:
 def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
     """Return a checksum that changes if any single bit of the bucket changes.
 
-    It only guards one transfer of a partial sum. `row_sums` would write temporary tensors of three times the bucket's
-    size, while the next worker waits for the bucket.
+    It only guards one transfer of a partial sum. `row_sums` would write temporary tensors of three
+    times the bucket's size, while the next worker waits for the bucket.
     """
     return bucket.view(torch.int32).sum(dtype=torch.int32)
 
@@ -291,9 +328,13 @@ def _start_hash(chain: int, checksum: torch.Tensor) -> xxhash.xxh3_64:
 
 
 DIAGNOSIS_TIMEOUT = 1.0
-"""Seconds to wait after a process group failure for its cause, a closed connection or a membership change."""
+"""Seconds to wait after a process group failure for its cause, a closed connection or a membership
+change.
+"""
 MAX_FAILURES = 3
-"""The number of consecutive process group failures without a known cause after which the run fails."""
+"""The number of consecutive process group failures without a known cause after which the run
+fails.
+"""
 _CLOSE_TIMEOUT = 2.0
 """Seconds to wait at the end of a session for aborted groups to release their resources."""
 
@@ -312,15 +353,20 @@ class GroupTransport:
 
     needs_complete_slots = False
 
-    def __init__(self, device: torch.device, make: GroupFactory, interrupted: Callable[[], bool]) -> None:
+    def __init__(
+        self, device: torch.device, make: GroupFactory, interrupted: Callable[[], bool]
+    ) -> None:
         self._device = device
         self._make = make
         self._interrupted = interrupted
         self._previous: Link | None = None
         self._watch: LinkMonitor | None = None
         self._group: Group | None = None
-        self._training_stream = None if device == accelerator.HOST else torch.accelerator.current_stream(device)
-        # On a separate stream, a transfer that waits for a peer does not block the script's kernels.
+        self._training_stream = (
+            None if device == accelerator.HOST else torch.accelerator.current_stream(device)
+        )
+        # On a separate stream, a transfer that waits for a peer does not block the script's
+        # kernels.
         self._stream = torch.Stream(device)
         self._aborting: list[threading.Thread] = []
         self._failures = 0
@@ -330,13 +376,16 @@ class GroupTransport:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         try:
             work.assemble()
-            if work.previous is not self._previous or (work.previous is not None and self._group is None):
+            if work.previous is not self._previous or (
+                work.previous is not None and self._group is None
+            ):
                 self._create_group(work.route, work.previous, work.following)
             checksum, sent, received = self._reduce_gradients(work)
         except (LinkBroken, MembershipChangedError):
             self._destroy_group()
             raise
-        except (ReknitError, torch.OutOfMemoryError):  # The cause is on this worker, and not in the network.
+        except (ReknitError, torch.OutOfMemoryError):
+            # The cause is on this worker, and not in the network.
             raise
         except Exception as failed:  # noqa: BLE001 - Backends raise arbitrary exception types.
             self._diagnose(failed)
@@ -345,7 +394,8 @@ class GroupTransport:
 
     def _reduce_gradients(self, work: Reduction) -> tuple[torch.Tensor, bytes, bytes]:
         """Set `work.on_device`, and return the checksums of the result and of the partial sums sent and received."""
-        # The training thread uses and frees the result, so it is allocated for that thread's stream.
+        # The training thread uses and frees the result, so it is allocated for that thread's
+        # stream.
         with _current_stream(self._training_stream):
             reduction = OrderedReduce(work, self._device)
         work.on_device, group, downloads = reduction.total, self._group, accelerator.Downloads()
@@ -365,7 +415,9 @@ class GroupTransport:
             self._await_training_stream()
             reduction.run(exchange, self._await_training_stream)
             sent, received = (
-                downloads.start(torch.stack(sums)) if sums else torch.empty(0, device=accelerator.HOST)
+                downloads.start(torch.stack(sums))
+                if sums
+                else torch.empty(0, device=accelerator.HOST)
                 for sums in (reduction.sent, reduction.received)
             )
             self._wait_for(download)
@@ -395,12 +447,15 @@ class GroupTransport:
     def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
         """Create a process group for the workers of the current ring, replacing any previous group."""
         self._destroy_group()
-        self._stream = torch.Stream(self._device)  # Transfers of the previous group may still block the old stream.
+        # Transfers of the previous group may still block the old stream.
+        self._stream = torch.Stream(self._device)
         if previous is None or following is None:
             return
         self._previous = previous
         self._watch = LinkMonitor(previous, following, self._interrupted)
-        store = RendezvousStore(functools.partial(all_gather, route.place, route.size, previous, following))
+        store = RendezvousStore(
+            functools.partial(all_gather, route.place, route.size, previous, following)
+        )
         make = functools.partial(self._make, store, route.place, route.size, self._device)
         self._group = self._watch.run_in_thread(make, EXCHANGE_TIMEOUT, on_late_result=abort_group)
 
@@ -417,7 +472,8 @@ class GroupTransport:
         """Determine why a process group operation failed, and raise the corresponding error.
 
         Raises:
-            LinkBroken: If a ring connection was closed, or if no cause was found and the ring should reconnect.
+            LinkBroken: If a ring connection was closed, or if no cause was found and the ring
+                should reconnect.
             MembershipChangedError: If the membership has changed.
             ProcessGroupUnusable: If no cause was found several times in a row.
         """
@@ -426,13 +482,17 @@ class GroupTransport:
                 self._watch.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
         finally:
             self._destroy_group()
-        why = str(failed).strip().partition("\n")[0] or type(failed).__name__  # This omits the C++ stack trace.
+        # This omits the C++ stack trace.
+        why = str(failed).strip().partition("\n")[0] or type(failed).__name__
         self._failures += 1
         if self._failures >= MAX_FAILURES:
             raise ProcessGroupUnusable(
-                f"the process group failed {self._failures} times in a row although the ring is connected: {why}",
-                hint="check for a firewall between the nodes; torch.distributed opens additional ports, which "
-                "--transport tcp does not need",
+                f"the process group failed {self._failures} times in a row although the ring is "
+                f"connected: {why}",
+                hint=(
+                    "check for a firewall between the nodes; torch.distributed opens additional "
+                    "ports, which --transport tcp does not need"
+                ),
             ) from failed
         raise LinkBroken("previous", f"process group: {why}") from failed
 
@@ -448,14 +508,18 @@ class GroupTransport:
 def _keep_garbage_in_forked_children() -> None:
     """Prevent forked processes, such as data loader workers, from destroying an abandoned process group.
 
-    The destructor of a group joins its threads. They do not exist in the child, which would hang or crash.
+    The destructor of a group joins its threads. They do not exist in the child, which would hang or
+    crash.
     """
     os.register_at_fork(after_in_child=gc.freeze)
 
 
 @contextlib.contextmanager
 def _current_stream(stream: torch.Stream | None) -> Iterator[None]:
-    """Make a stream the current one of the calling thread. Unlike ``with stream``, this is safe on several threads."""
+    """Make a stream the current one of the calling thread.
+
+    Unlike ``with stream``, this is safe on several threads.
+    """
     if stream is None or stream.device.type == "cpu":
         yield
         return
@@ -470,10 +534,16 @@ def _current_stream(stream: torch.Stream | None) -> Iterator[None]:
 def check_nccl() -> None:
     """Raise `UsageError` unless this machine can use NCCL."""
     if not torch.cuda.is_available():
-        why = "this build of torch has no CUDA support" if torch.version.cuda is None else "torch finds no usable GPU"
+        why = (
+            "this build of torch has no CUDA support"
+            if torch.version.cuda is None
+            else "torch finds no usable GPU"
+        )
         raise UsageError(f"transport nccl needs CUDA, but {why}", hint="use --transport tcp")
     if not (dist.is_available() and dist.is_nccl_available()):
-        raise UsageError("transport nccl: this build of torch has no NCCL", hint="use --transport tcp")
+        raise UsageError(
+            "transport nccl: this build of torch has no NCCL", hint="use --transport tcp"
+        )
     torch_features.NCCL_TRANSPORT.require()
 
 
@@ -484,5 +554,8 @@ def check_device(name: str, device_type: str, parameters: Sequence[torch.Tensor]
         raise UnsupportedInRingMode(
             f"transport {name} needs all parameters on one {device_type} device, but they are on "
             f"{', '.join(sorted(map(str, devices))) or 'none'}",
-            hint="move the model before ring.steps, or use --transport tcp, which supports any combination of devices",
+            hint=(
+                "move the model before ring.steps, or use --transport tcp, which supports any "
+                "combination of devices"
+            ),
         )

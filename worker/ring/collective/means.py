@@ -17,12 +17,15 @@ def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
 
 def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
     """Return the total sum and weight of each metric over the micro-batches that logged it, sorted by name."""
-    # The builtin `sum` compensates for rounding since Python 3.12, so its result depends on the version.
+    # The builtin `sum` compensates for rounding since Python 3.12, so its result depends on the
+    # version.
     sums: dict[str, tuple[float, float]] = {}
     for batch in batches:
         for name, (total, weight) in batch.items():
             before = sums.get(name)
-            sums[name] = (total, weight) if before is None else (before[0] + total, before[1] + weight)
+            sums[name] = (
+                (total, weight) if before is None else (before[0] + total, before[1] + weight)
+            )
     return dict(sorted(sums.items()))
 
 

@@ -15,10 +15,13 @@ from reknit.worker.reduction.flat_layout import Shape
 from .step_agreement import Committed
 
 
-def all_gather(place: int, size: int, previous: Link | None, following: Link | None, item: Any) -> list[Any]:
+def all_gather(
+    place: int, size: int, previous: Link | None, following: Link | None, item: Any
+) -> list[Any]:
     """All-gather one value from each worker, and return the values in ring order.
 
-    A message is passed around the ring twice. The first pass collects the values, and the second distributes them.
+    A message is passed around the ring twice. The first pass collects the values, and the second
+    distributes them.
     """
     if size == 1 or previous is None or following is None:
         return [item]
@@ -42,7 +45,8 @@ def _receive(link: Link, lap: int, count: int) -> list[Any]:
     header = link.receive_header()
     if header.kind is not Kind.TOKEN or header.piece != lap:
         raise LinkBroken(
-            "previous", f"protocol error: received {header}, expected the all-gather message of round {lap}"
+            "previous",
+            f"protocol error: received {header}, expected the all-gather message of round {lap}",
         )
     try:
         items = msgpack_codec.unpack(link.receive_payload(header))
@@ -50,7 +54,9 @@ def _receive(link: Link, lap: int, count: int) -> list[Any]:
         raise LinkBroken("previous", str(error)) from error
     if not isinstance(items, list) or len(items) != count:
         raise LinkBroken(
-            "previous", f"protocol error: the all-gather message of round {lap} does not contain {count} entries"
+            "previous",
+            f"protocol error: the all-gather message of round {lap} does not contain {count} "
+            "entries",
         )
     return items
 
@@ -60,7 +66,9 @@ def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Sh
     payload = msgpack_codec.pack([msgpack_codec.encode(committed), shape.encode()])
     ticket = following.send(Kind.RESEND, committed.step, 0, 0, payload)
     for number, chunk in enumerate(shape.chunks(), 1):
-        ticket = following.send(Kind.RESEND, committed.step, number, 0, buffer.data[chunk.start : chunk.end])
+        ticket = following.send(
+            Kind.RESEND, committed.step, number, 0, buffer.data[chunk.start : chunk.end]
+        )
     return ticket
 
 
@@ -73,7 +81,9 @@ def receive_result(
         header = previous.receive_header()
         if header.kind is not Kind.RESEND or header.step != step or header.piece != number:
             raise LinkBroken(
-                "previous", f"protocol error: received {header}, expected chunk {number} of the result of step {step}"
+                "previous",
+                f"protocol error: received {header}, expected chunk {number} of the result of "
+                f"step {step}",
             )
         return header
 
@@ -85,7 +95,9 @@ def receive_result(
         header = next_header(number)
         view = buffer.data[chunk.start : chunk.end]
         if header.length != len(view):
-            raise LinkBroken("previous", f"protocol error: received {header.length} bytes, expected {len(view)}")
+            raise LinkBroken(
+                "previous", f"protocol error: received {header.length} bytes, expected {len(view)}"
+            )
         previous.receive_into(view)
         if following is not None:
             ticket = following.send(Kind.RESEND, step, number, 0, view)
@@ -101,6 +113,7 @@ def _decode_result_header(step: int, payload: bytes) -> tuple[Committed, Shape]:
         raise LinkBroken("previous", f"invalid resent result: {error}") from error
     if committed.step != step:
         raise LinkBroken(
-            "previous", f"protocol error: received the result of step {committed.step}, expected step {step}"
+            "previous",
+            f"protocol error: received the result of step {committed.step}, expected step {step}",
         )
     return committed, shape

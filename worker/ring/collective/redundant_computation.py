@@ -1,18 +1,20 @@
 """Pure functions that detect silent data corruption by computing some micro-batches on two workers.
 
-This check (an *audit*) runs at the start of a run and after a worker joins, then at increasing intervals, and also once
-every `INTERVAL` steps. In an audited step, each worker recomputes one micro-batch of another worker. Both workers
-report their digests (an `Attempt`) in the step's control message, so the comparison happens before the step is
-committed. If the digests differ, the step is not committed. All workers then compute that micro-batch `ATTEMPTS` times,
-and `evaluate` determines the cause.
+This check (an *audit*) runs at the start of a run and after a worker joins, then at increasing
+intervals, and also once every `INTERVAL` steps. In an audited step, each worker recomputes one
+micro-batch of another worker. Both workers report their digests (an `Attempt`) in the step's
+control message, so the comparison happens before the step is committed. If the digests differ, the
+step is not committed. All workers then compute that micro-batch `ATTEMPTS` times, and `evaluate`
+determines the cause.
 
-A joining worker performs its first checks while it catches up, so that they do not delay the ring. The member that has
-copied its state publishes the digests of one of its micro-batches (a *reference*) in these steps. If the joining worker
-reproduces them and misses no check before its first slot, the intervals count from the copy. Otherwise they
-count from its first slot.
+A joining worker performs its first checks while it catches up, so that they do not delay the ring.
+The member that has copied its state publishes the digests of one of its micro-batches (a
+*reference*) in these steps. If the joining worker reproduces them and misses no check before its
+first slot, the intervals count from the copy. Otherwise they count from its first slot.
 
-Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step with different
-gradients is committed, and the check only enforces that the workers have the same data and skip the same micro-batches.
+Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step
+with different gradients is committed, and the check only enforces that the workers have the same
+data and skip the same micro-batches.
 """
 
 from __future__ import annotations
@@ -25,16 +27,25 @@ from typing import Literal
 from reknit.events import Range
 
 INITIAL_STEPS = 2
-"""The number of consecutive steps with redundant computation at the start of a run and after a worker joins."""
+"""The number of consecutive steps with redundant computation at the start of a run and after a
+worker joins.
+"""
 INTERVAL = 150
-"""The number of steps between regular checks, in which each worker recomputes one micro-batch of a peer."""
+"""The number of steps between regular checks, in which each worker recomputes one micro-batch of a
+peer.
+"""
 REFERENCE_STEPS = 8
 """The number of steps after a copy of the state in which checks that are due get a reference."""
 ATTEMPTS = 3
-"""How often each worker recomputes a micro-batch after a mismatch. Two random results can be equal by chance."""
+"""How often each worker recomputes a micro-batch after a mismatch.
+
+Two random results can be equal by chance.
+"""
 
 ORDER = -2
-"""A special slot index under which the workers compare the sample order that a custom sampler has drawn."""
+"""A special slot index under which the workers compare the sample order that a custom sampler has
+drawn.
+"""
 NO_GRADIENT = -1
 """The gradient digest of a micro-batch in which no parameter has received a gradient."""
 
@@ -45,7 +56,8 @@ Cause = Literal["", "contested", "chance", "kernels", "data", "machine", "unknow
 * "contested": The attempts differ, and more are needed to find the cause.
 * "left out": A script has caught an error and skipped a slot that other workers can compute.
 * "chance": The slot is not deterministic on any worker.
-* "kernels": Only the values of the gradients differ, and the workers' kernels do not guarantee identical values.
+* "kernels": Only the values of the gradients differ, and the workers' kernels do not guarantee
+  identical values.
 * "data": The workers have different samples.
 * "machine": Some workers compute a different gradient from the same samples.
 * "unknown": The gradients differ, and it is impossible to tell which one is correct.
@@ -54,7 +66,10 @@ Cause = Literal["", "contested", "chance", "kernels", "data", "machine", "unknow
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """A micro-batch that both its owner and a second worker compute. A single worker computes it twice."""
+    """A micro-batch that both its owner and a second worker compute.
+
+    A single worker computes it twice.
+    """
 
     slot: int
     owner: str
@@ -63,27 +78,37 @@ class Check:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """The digests from one computation of a micro-batch. The field names are part of the wire format."""
+    """The digests from one computation of a micro-batch.
+
+    The field names are part of the wire format.
+    """
 
     slot: int
     worker: str
     batch: int  # The digest of the micro-batch as it was fetched, or 0 if it has none.
     gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
     left_out: bool = False  # The script has caught an error and produced no gradient.
-    new: bool = False  # The worker has received its state, and none of its slots was compared since.
-    since: int = -1  # The step of the copy that a reference follows, or whose references a new worker has reproduced.
+    # The worker has received its state, and none of its slots was compared since.
+    new: bool = False
+    # The step of the copy that a reference follows, or whose references a new worker has
+    # reproduced.
+    since: int = -1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """The outcome of comparing redundantly computed micro-batches. The field names are part of the wire format."""
+    """The outcome of comparing redundantly computed micro-batches.
+
+    The field names are part of the wire format.
+    """
 
     cause: Cause = ""
     slot: int = -1  # The contested slot, or -1.
     wrong: tuple[str, ...] = ()  # The workers whose slots must not be used.
     right: str = ""  # A correct worker, if one is known. It reports the verdict.
     in_batch: bool = False  # The micro-batches already differ before the script receives them.
-    checked: int = 0  # The number of slots that several workers have computed, and that have passed the comparison.
+    # The number of slots that several workers have computed, and that have passed the comparison.
+    checked: int = 0
     since: int = -1  # The latest `Attempt.since` of the new workers, or -1 if one of them has none.
 
     @property
@@ -99,14 +124,21 @@ AGREED = Verdict()
 def is_audit_due(step: int, start_step: int = 0) -> bool:
     """Return whether a step includes redundant computation.
 
-    `start_step` is the first step of the worker that joined most recently. The interval between checks doubles after
-    the initial steps, because differences in a script's untracked state can take many steps to appear.
+    `start_step` is the first step of the worker that joined most recently. The interval between
+    checks doubles after the initial steps, because differences in a script's untracked state can
+    take many steps to appear.
     """
     elapsed = step - start_step
-    return 0 <= elapsed < INITIAL_STEPS or (elapsed > 0 and elapsed.bit_count() == 1) or step % INTERVAL == 0
+    return (
+        0 <= elapsed < INITIAL_STEPS
+        or (elapsed > 0 and elapsed.bit_count() == 1)
+        or step % INTERVAL == 0
+    )
 
 
-def select_checks(step: int, owners: Sequence[Range], used: int, start_step: int = 0) -> tuple[Check, ...]:
+def select_checks(
+    step: int, owners: Sequence[Range], used: int, start_step: int = 0
+) -> tuple[Check, ...]:
     """Choose, in rotation, the micro-batch of a peer that each worker recomputes for verification in a step."""
     if not is_audit_due(step, start_step):
         return ()
@@ -120,20 +152,28 @@ def select_checks(step: int, owners: Sequence[Range], used: int, start_step: int
     return tuple(found)
 
 
-def evaluate(attempts: Sequence[Attempt], voters: Sequence[str], *, exact_gradients: bool = True) -> Verdict:
+def evaluate(
+    attempts: Sequence[Attempt], voters: Sequence[str], *, exact_gradients: bool = True
+) -> Verdict:
     """Compare the digests of redundantly computed micro-batches, and identify any faulty workers.
 
     Args:
-        voters: The workers that computed micro-batches, in ring order. If they have different data and there is no
-            majority, the first one that has not joined recently is considered correct.
-        exact_gradients: Whether healthy workers always compute bitwise identical gradients. If they do not, the values
-            of the gradients are no evidence against any worker. A missing gradient still is.
+        voters: The workers that computed micro-batches, in ring order. If they have different data
+            and there is no majority, the first one that has not joined recently is considered
+            correct.
+        exact_gradients: Whether healthy workers always compute bitwise identical gradients. If they
+            do not, the values of the gradients are no evidence against any worker. A missing
+            gradient still is.
     """
     if exact_gradients:
         return _compare(attempts, voters)
-    without_values = (t if t.gradient == NO_GRADIENT else dataclasses.replace(t, gradient=1) for t in attempts)
+    without_values = (
+        t if t.gradient == NO_GRADIENT else dataclasses.replace(t, gradient=1) for t in attempts
+    )
     verdict = _compare(without_values, voters)
-    digests_per_slot = collections.Counter(slot for slot, _ in {(t.slot, t.gradient) for t in attempts})
+    digests_per_slot = collections.Counter(
+        slot for slot, _ in {(t.slot, t.gradient) for t in attempts}
+    )
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
     if verdict.cause or not differing:
         return verdict
@@ -165,7 +205,9 @@ def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
         return Verdict(checked=checked, since=max(starts) if starts and min(starts) >= 0 else -1)
     # Prefer a slot for which all voters have made enough attempts.
     counts = {slot: collections.Counter(t.worker for t in by_slot[slot]) for slot in contested}
-    complete = [slot for slot in contested if all(counts[slot][worker] >= ATTEMPTS for worker in voters)]
+    complete = [
+        slot for slot in contested if all(counts[slot][worker] >= ATTEMPTS for worker in voters)
+    ]
     if not complete:
         return Verdict("contested", contested[0])
     return _judge(complete[0], by_slot[complete[0]], voters)
@@ -181,14 +223,19 @@ def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Ver
     failed = {t.worker for t in attempts if t.left_out}
     if failed and not failed >= set(voters):
         wrong = tuple(worker for worker in voters if worker in failed)
-        return Verdict("left out", slot, wrong, next(worker for worker in voters if worker not in failed))
+        return Verdict(
+            "left out", slot, wrong, next(worker for worker in voters if worker not in failed)
+        )
     batches = _by_worker(attempts, lambda t: t.batch)
     if any(len(group) > 1 for group in batches.values()):
         return Verdict("chance", slot, right=voters[0], in_batch=True)
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
         # Any dataset is acceptable, but all workers must use the same one.
-        right = _majority(digests, voters, attempts) or digests[_find_reference_worker(attempts, voters)]
+        right = (
+            _majority(digests, voters, attempts)
+            or digests[_find_reference_worker(attempts, voters)]
+        )
         return _outvote("data", slot, digests, right, voters, in_batch=True)
     return _find_faulty_workers(slot, attempts, voters)
 
@@ -202,8 +249,8 @@ def _find_reference_worker(attempts: Iterable[Attempt], voters: Sequence[str]) -
 def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
     """Identify the faulty workers when the same micro-batch has produced different gradients.
 
-    A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a joining worker
-    whose results have never matched those of another worker is considered faulty.
+    A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a
+    joining worker whose results have never matched those of another worker is considered faulty.
     """
     gradients = _by_worker(attempts, lambda t: t.gradient)
     stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}
@@ -213,7 +260,11 @@ def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequenc
     if len(stable) < len(gradients):
         return Verdict("chance", slot, right=voters[0])
     new = {t.worker for t in attempts if t.new}
-    return _evict(slot, new, voters) if 0 < len(new) < len(gradients) else Verdict("unknown", slot, tuple(voters))
+    return (
+        _evict(slot, new, voters)
+        if 0 < len(new) < len(gradients)
+        else Verdict("unknown", slot, tuple(voters))
+    )
 
 
 def _evict(slot: int, wrong: Collection[str], voters: Sequence[str]) -> Verdict:
@@ -231,34 +282,44 @@ def _by_worker(attempts: Sequence[Attempt], what: Callable[[Attempt], int]) -> d
 def _majority(digests: dict[str, int], voters: Collection[str], attempts: Iterable[Attempt]) -> int:
     """Return the digest that more than half of the voting workers have computed, or 0 if there is none.
 
-    Joining workers alone cannot outvote the workers that have trained so far, because they may all lack the same
-    untracked state.
+    Joining workers alone cannot outvote the workers that have trained so far, because they may all
+    lack the same untracked state.
     """
-    most, count = max(collections.Counter(digests.values()).items(), key=lambda item: item[1], default=(0, 0))
+    most, count = max(
+        collections.Counter(digests.values()).items(), key=lambda item: item[1], default=(0, 0)
+    )
     established = {digests[t.worker] for t in attempts if not t.new and t.worker in digests}
     return most if 2 * count > len(voters) and (most in established or not established) else 0
 
 
 def _outvote(
-    cause: Cause, slot: int, digests: dict[str, int], right: int, voters: Sequence[str], *, in_batch: bool = False
+    cause: Cause,
+    slot: int,
+    digests: dict[str, int],
+    right: int,
+    voters: Sequence[str],
+    *,
+    in_batch: bool = False,
 ) -> Verdict:
     wrong = tuple(worker for worker in voters if digests[worker] != right)
     return Verdict(cause, slot, wrong, next(w for w in voters if digests[w] == right), in_batch)
 
 
 HINT = (
-    "use at least three workers so that a majority can identify the faulty one; the run resumes from its latest "
-    "checkpoint"
+    "use at least three workers so that a majority can identify the faulty one; the run resumes "
+    "from its latest checkpoint"
 )
 _SHOWN = 8
 _GRADIENT_HINT = (
-    "Check whether the script depends on untracked state (declare it in State), a file, the time, an "
-    "environment variable or ring.id. If it does not, test the CPU and memory of that machine"
+    "Check whether the script depends on untracked state (declare it in State), a file, the "
+    "time, an environment variable or ring.id. If it does not, test the CPU and memory of that "
+    "machine"
 )
 _KERNELS_HINT = (
-    "This is expected with nondeterministic kernels or different hardware. Training continues, but faulty gradients "
-    "cannot be detected. For bitwise reproducible results, call torch.use_deterministic_algorithms(True) and set "
-    "torch.backends.cudnn.benchmark = False before the training loop, and do not use --numerics relaxed"
+    "This is expected with nondeterministic kernels or different hardware. Training continues, "
+    "but faulty gradients cannot be detected. For bitwise reproducible results, call "
+    "torch.use_deterministic_algorithms(True) and set torch.backends.cudnn.benchmark = False "
+    "before the training loop, and do not use --numerics relaxed"
 )
 
 
@@ -273,30 +334,30 @@ def describe(verdict: Verdict, step: int, samples: Sequence[int], *, compared: i
     wrong = ", ".join(verdict.wrong)
     if verdict.slot == ORDER:
         return (
-            f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a different order than the "
-            f"sampler of {verdict.right}. Check whether it depends on the time, a process ID, hash(), the order "
-            "of a set, or untracked state."
+            f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a "
+            f"different order than the sampler of {verdict.right}. Check whether it depends on "
+            "the time, a process ID, hash(), the order of a set, or untracked state."
         )
     if verdict.cause == "data":
         return (
-            f"the data or labels of {wrong} differ from those of {verdict.right} in {slot}. Check for different "
-            "files or file order, an unseeded split (see --seed), and values from hash() or a set"
-            + _unverified_steps(verdict, step, compared)
+            f"the data or labels of {wrong} differ from those of {verdict.right} in {slot}. Check "
+            "for different files or file order, an unseeded split (see --seed), and values from "
+            "hash() or a set" + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "machine":
         return (
-            f"{wrong} computes a different gradient than {verdict.right} from the same weights and data in "
-            f"{slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
+            f"{wrong} computes a different gradient than {verdict.right} from the same weights "
+            f"and data in {slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == "left out":
         return (
-            f"{wrong} skipped a micro-batch that {verdict.right} computed, {slot}, because its script caught an "
-            "exception"
+            f"{wrong} skipped a micro-batch that {verdict.right} computed, {slot}, because its "
+            "script caught an exception"
         )
     if verdict.cause == "unknown":
         return (
-            f"{wrong} compute different gradients from the same weights and data in {slot}, and no majority shows "
-            "which is correct"
+            f"{wrong} compute different gradients from the same weights and data in {slot}, and "
+            "no majority shows which is correct"
         )
     return _describe_nondeterminism(verdict, slot)
 
@@ -307,11 +368,16 @@ def _describe_nondeterminism(verdict: Verdict, slot: str) -> str:
         return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
     in_batch = verdict.in_batch
     what = "micro-batches are" if in_batch else "gradients are"
-    kernels = "" if in_batch else ". If the script does neither, one of its operations has a nondeterministic kernel"
+    kernels = (
+        ""
+        if in_batch
+        else ". If the script does neither, one of its operations has a nondeterministic kernel"
+    )
     return (
-        f"{what} not reproducible: {slot} differs each time it is computed. The script uses its own random "
-        "generator or keeps its own state. Create the generator for each sample or micro-batch from the "
-        f"slot's seed: numpy.random.default_rng(torch.initial_seed()){kernels}"
+        f"{what} not reproducible: {slot} differs each time it is computed. The script uses its "
+        "own random generator or keeps its own state. Create the generator for each sample or "
+        "micro-batch from the slot's seed: "
+        f"numpy.random.default_rng(torch.initial_seed()){kernels}"
     )
 
 
@@ -320,6 +386,6 @@ def _unverified_steps(verdict: Verdict, step: int, compared: int) -> str:
     if step - compared < 2:
         return ""
     return (
-        f". The gradients that {', '.join(verdict.wrong)} computed in steps {compared + 1} to {step - 1} were not "
-        "verified"
+        f". The gradients that {', '.join(verdict.wrong)} computed in steps {compared + 1} to "
+        f"{step - 1} were not verified"
     )

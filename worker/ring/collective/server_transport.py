@@ -1,10 +1,11 @@
 """The transport of ring mode that adds the gradients on reduction servers if the workers agree to use them.
 
-The trailer, the control message and the agreement on the servers use the ring's own links. A failed server therefore
-never breaks the ring: the workers add its chunks again in the same all-reduce.
+The trailer, the control message and the agreement on the servers use the ring's own links. A failed
+server therefore never breaks the ring: the workers add its chunks again in the same all-reduce.
 
-Without servers, this transport adds no messages to those of the ring. A worker whose connections to servers have
-changed sets a flag in the control message, and all workers then agree on a new plan in the next step.
+Without servers, this transport adds no messages to those of the ring. A worker whose connections to
+servers have changed sets a flag in the control message, and all workers then agree on a new plan in
+the next step.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ class _RingPeers:
     rank: int = 0
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
-        items = all_gather(self.rank, self.size, self.previous, self.following, msgpack_codec.encode(value))
+        items = all_gather(
+            self.rank, self.size, self.previous, self.following, msgpack_codec.encode(value)
+        )
         try:
             return [msgpack_codec.decode(item, kind) for item in items]
         except WireError as error:
@@ -57,7 +60,8 @@ class _RingPeers:
     def rotate(self, size: int) -> None:
         assert self.previous is not None
         assert self.following is not None
-        zeros, sink = bytes(PIECE), np.empty(PIECE, np.uint8)
+        zeros = bytes(PIECE)
+        sink = np.empty(PIECE, np.uint8)
         for number in range(size // PIECE):
             self.following.send(Kind.REDUCE, 0, number, 0, zeros)
         for number in range(size // PIECE):
@@ -70,17 +74,22 @@ class ServerTransport:
     Args:
         exchange: The connections to the servers and the agreement on them.
         interrupted: Returns whether the membership has changed.
-        ring: Runs the all-reduce while no servers are selected. It must remain usable after `close`.
+        ring: Runs the all-reduce while no servers are selected. It must remain usable after
+            `close`.
     """
 
     def __init__(
-        self, exchange: ServerExchange, interrupted: Callable[[], bool], ring: Transport | None = None
+        self,
+        exchange: ServerExchange,
+        interrupted: Callable[[], bool],
+        ring: Transport | None = None,
     ) -> None:
         self._ring = ring or TcpTransport()
         self._exchange = exchange
         self._interrupted = interrupted
         self._peers: _RingPeers | None = None
-        # Both follow from the control messages on the current links, so they are the same on all workers.
+        # Both follow from the control messages on the current links, so they are the same on all
+        # workers.
         self._owners: tuple[Range, ...] = ()
         self._must_agree = False
 
@@ -91,15 +100,21 @@ class ServerTransport:
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
-        exchange, requests = self._exchange, work.requests
+        exchange = self._exchange
+        requests = work.requests
         if self._peers is None or self._peers.previous is not work.previous:
             self._peers = _RingPeers(work.previous, work.following, work.route.size)
-            self._owners, self._must_agree = (), False
+            self._owners = ()
+            self._must_agree = False
             exchange.use(self._peers, LinkMonitor(work.previous, work.following, self._interrupted))
         self._peers.rank = work.route.place
-        work.requests = lambda: replace(requests(), servers=True) if exchange.is_outdated else requests()
+        work.requests = lambda: (
+            replace(requests(), servers=True) if exchange.is_outdated else requests()
+        )
         try:
-            is_complete = (self._must_agree or bool(exchange.shares)) and self._reduce_gradients(work)
+            is_complete = (self._must_agree or bool(exchange.shares)) and self._reduce_gradients(
+                work
+            )
         except BaseException:
             exchange.cancel()
             raise
@@ -110,7 +125,8 @@ class ServerTransport:
             decision, chain = work.conclude(digest, sent=b"", received=b"")
         else:
             decision, chain = self._ring.reduce(work)
-        # A step that is not committed may be repeated with other owners than those in the control message.
+        # A step that is not committed may be repeated with other owners than those in the control
+        # message.
         keeps_owners = decision.commits and decision.owners == self._owners
         self._must_agree = decision.servers or (exchange.has_servers and not keeps_owners)
         self._owners = decision.owners if decision.commits else ()
@@ -133,7 +149,8 @@ class ServerTransport:
         if not exchange.shares:
             return False
         assert exchange.slots == slots
-        missing, failed = exchange.split(work.shape), frozenset[str]()
+        missing = exchange.split(work.shape)
+        failed = frozenset[str]()
         while missing and exchange.shares:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
@@ -153,23 +170,36 @@ def _upload(work: Reduction, transfer: Transfer) -> None:
         for _, values in terms:
             assert work.previous is not None
             _receive(work.previous, (Kind.REDUCE, work.step, number), values)
-        terms += [(item.slots, item.buffer[chunk.start : chunk.end]) for item in work.local_sums(chunk.end)]
+        terms += [
+            (item.slots, item.buffer[chunk.start : chunk.end])
+            for item in work.local_sums(chunk.end)
+        ]
         transfer.upload(chunk, [_sum(work, chunk, terms, slots) for slots in role.uploads])
         for slots in role.outgoing:
             assert work.following is not None
-            work.following.send(Kind.REDUCE, work.step, number, slots.stop, _sum(work, chunk, terms, slots).data)
+            work.following.send(
+                Kind.REDUCE, work.step, number, slots.stop, _sum(work, chunk, terms, slots).data
+            )
 
 
-def _sum(work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], slots: range) -> Buffer:
+def _sum(
+    work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], slots: range
+) -> Buffer:
     """Add those terms that lie within `slots`. A single term is returned without a copy."""
     within = [(term, values) for term, values in terms if term.start in slots]
-    return work.blocks.sum(within, lambda left, right, _target: add(chunk.dtype, left, right, np.empty_like(left)))
+    return work.blocks.sum(
+        within, lambda left, right, _target: add(chunk.dtype, left, right, np.empty_like(left))
+    )
 
 
 def _download(work: Reduction, transfer: Transfer) -> None:
-    """Receive the sums from the servers or the previous worker. An empty frame stands for a sum that is missing."""
+    """Receive the sums from the servers or the previous worker.
+
+    An empty frame stands for a sum that is missing.
+    """
     if transfer.role.downloads and not transfer.role.forwards:
-        for chunk in reversed(transfer.chunks):  # In this order, the thread wakes up only once for each server.
+        # In this order, the thread wakes up only once for each server.
+        for chunk in reversed(transfer.chunks):
             transfer.wait(chunk)
         return
     for number, chunk in enumerate(transfer.chunks):
@@ -181,7 +211,9 @@ def _download(work: Reduction, transfer: Transfer) -> None:
             has_arrived = _receive(work.previous, (Kind.FINAL, work.step, number), values)
         if transfer.role.forwards:
             assert work.following is not None
-            work.following.send(Kind.FINAL, work.step, number, work.slots, values.data if has_arrived else b"")
+            work.following.send(
+                Kind.FINAL, work.step, number, work.slots, values.data if has_arrived else b""
+            )
 
 
 def _receive(link: Link, expected: tuple[Kind, int, int], into: Buffer) -> bool:
@@ -189,7 +221,10 @@ def _receive(link: Link, expected: tuple[Kind, int, int], into: Buffer) -> bool:
     header = link.receive_header()
     sizes = (0, into.nbytes) if expected[0] is Kind.FINAL else (into.nbytes,)
     if (header.kind, header.step, header.piece) != expected or header.length not in sizes:
-        raise LinkBroken("previous", f"protocol error: received {header}, expected {expected} with {into.nbytes} bytes")
+        raise LinkBroken(
+            "previous",
+            f"protocol error: received {header}, expected {expected} with {into.nbytes} bytes",
+        )
     if header.length:
         link.receive_into(into.data)
     return bool(header.length)

@@ -1,7 +1,7 @@
 """Gradient buffers in shared memory, which the other workers on the same host can read in place.
 
-A worker allocates all of its buffers from one sparse file in memory, so a peer maps it only once, and needs no message
-when a buffer is allocated or freed. Only the owner writes to that file.
+A worker allocates all of its buffers from one sparse file in memory, so a peer maps it only once,
+and needs no message when a buffer is allocated or freed. Only the owner writes to that file.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class Address(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SharedBuffers:
-    """Allocates buffers in shared memory. A buffer is freed with its last reference. This class is thread-safe.
+    """Allocates buffers in shared memory.
+
+    A buffer is freed with its last reference. This class is thread-safe.
 
     Raises:
         OSError: If shared memory or address space is unavailable.
@@ -41,16 +43,21 @@ class SharedBuffers:
         name = f"reknit-gradients-{secrets.token_hex(12)}"
         descriptor = memfd.create(name, sealable=True)
         weakref.finalize(self, os.close, descriptor)
-        # Only the pages of buffers use memory. The excess leaves room for the gaps between buffers of different sizes.
+        # Only the pages of buffers use memory. The excess leaves room for the gaps between buffers
+        # of different sizes.
         os.ftruncate(descriptor, 2 * os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE)
         memfd.add_seals(descriptor, memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_SEAL)
         self._memory = _map(descriptor, mmap.PROT_READ | mmap.PROT_WRITE)
         self.address = Address(os.getpid(), descriptor, name)
         self._lock = threading.Lock()
-        self._extents: dict[int, tuple[int, int]] = {}  # The offset and the aligned size, by the ID of the buffer.
+        # The offset and the aligned size, by the ID of the buffer.
+        self._extents: dict[int, tuple[int, int]] = {}
 
     def allocate(self, size: int) -> Buffer:
-        """Return a buffer of `size` bytes. Raises `MemoryError` if the buffers would exceed the host's memory."""
+        """Return a buffer of `size` bytes.
+
+        Raises `MemoryError` if the buffers would exceed the host's memory.
+        """
         aligned = max(1, -(-size // _ALIGNMENT)) * _ALIGNMENT
         with self._lock:
             offset = 0
@@ -70,7 +77,8 @@ class SharedBuffers:
         return self._extents[id(buffer)][0]
 
     def _free(self, key: int) -> None:
-        # The garbage collector can call this while the lock is held. A forked child must not free its parent's memory.
+        # The garbage collector can call this while the lock is held. A forked child must not free
+        # its parent's memory.
         if os.getpid() == self.address.pid:
             self._memory.madvise(mmap.MADV_REMOVE, *self._extents[key])
             del self._extents[key]

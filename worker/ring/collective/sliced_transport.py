@@ -1,15 +1,20 @@
-"""The all-reduce of a ring whose workers share one host. Each active worker adds one slice of all gradients.
+"""The all-reduce of a ring whose workers share one host.
 
-A step has three all-gathers of small messages, and no worker waits for a message to pass around the ring and return:
+Each active worker adds one slice of all gradients.
 
-1. The workers exchange the positions of their sums and of their results in shared memory. Each active worker then adds
-   its slice of all sums, in the canonical order, into its own result.
-2. They exchange their requests (see `step_agreement`). Each worker then copies the other slices, and hashes its result.
+A step has three all-gathers of small messages, and no worker waits for a message to pass around the
+ring and return:
+
+1. The workers exchange the positions of their sums and of their results in shared memory. Each
+   active worker then adds its slice of all sums, in the canonical order, into its own result.
+2. They exchange their requests (see `step_agreement`). Each worker then copies the other slices,
+   and hashes its result.
 3. They exchange these hashes, and the last active worker adds the decision for the step.
 
-No worker writes to another's memory, so one that dies or freezes cannot damage a survivor's sums or results. A worker
-that resumes after an eviction may read buffers that were reused. It cannot commit such a result, because its hash
-differs from the others. See "One host" in docs/design/ring-worker.md.
+No worker writes to another's memory, so one that dies or freezes cannot damage a survivor's sums or
+results. A worker that resumes after an eviction may read buffers that were reused. It cannot commit
+such a result, because its hash differs from the others. See "One host" in
+docs/design/ring-worker.md.
 """
 
 from __future__ import annotations
@@ -57,15 +62,18 @@ class SlicedTransport:
     """Adds the gradients in shared memory if all workers can read each other's buffers, and over the ring otherwise.
 
     Args:
-        buffers: The allocator of this worker's sums and results, or None if they are not in shared memory.
+        buffers: The allocator of this worker's sums and results, or None if they are not in shared
+            memory.
     """
 
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
         self._link: Link | None = None  # It identifies the current ring.
-        self._memories: dict[str, Buffer] = {}  # Those of all workers by name, or empty if some are unreachable.
-        self._retired: dict[str, Buffer] = {}  # The mappings of the previous ring are kept until the second step.
+        # Those of all workers by name, or empty if some are unreachable.
+        self._memories: dict[str, Buffer] = {}
+        # The mappings of the previous ring are kept until the second step.
+        self._retired: dict[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
@@ -76,55 +84,88 @@ class SlicedTransport:
         """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
         if work.previous is self._link:
             self._retired = {}
-        else:  # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
+        else:
+            # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
             self._link, self._retired = work.previous, self._memories
             self._memories = {} if work.previous is None else self._agree(work)
         if not self._memories or work.route.last == 0:
             return work.run()
         assert work.previous is not None
         offer = self._offer(work)
-        # Spinning needs a CPU of its own. The training thread of a worker without slots may be catching up.
+        # Spinning needs a CPU of its own. The training thread of a worker without slots may be
+        # catching up.
         spins = bool(offer.sums) and work.route.size <= self._cpus
         with work.previous.spinning(_SPIN_SECONDS if spins else 0.0):
-            offers = [_decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))]
+            offers = [
+                _decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))
+            ]
             if not any(offer.has_new_shape for offer in offers):
                 return self._reduce(work, offers)
-        return work.run()  # The ring announces the new layout, or reports that the workers' layouts differ.
+        # The ring announces the new layout, or reports that the workers' layouts differ.
+        return work.run()
 
     def close(self) -> None:
-        """Unmap the buffers of the other workers. If all workers do so, the next all-reduce maps them again."""
-        self._link, self._memories, self._retired = None, {}, {}
+        """Unmap the buffers of the other workers.
+
+        If all workers do so, the next all-reduce maps them again.
+        """
+        self._link = None
+        self._memories = {}
+        self._retired = {}
 
     def _agree(self, work: Reduction) -> dict[str, Buffer]:
         """Map the buffers of all workers, and return them if every worker has succeeded."""
         assert work.previous is not None
-        gather = functools.partial(all_gather, work.route.place, work.route.size, work.previous, work.following)
+        gather = functools.partial(
+            all_gather, work.route.place, work.route.size, work.previous, work.following
+        )
         buffers = self._buffers if work.previous.uses_shared_memory(MIN_PAYLOAD) else None
         items = gather(None if buffers is None else msgspec.to_builtins(buffers.address))
         if None in items:
             return {}
         addresses = msgspec.convert(items, list[Address])
-        found = {a.name: self._memories[a.name] if a.name in self._memories else map_peer(a) for a in addresses}
+        found = {
+            a.name: self._memories[a.name] if a.name in self._memories else map_peer(a)
+            for a in addresses
+        }
         memories = {name: memory for name, memory in found.items() if memory is not None}
-        layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if len(memories) == len(addresses) else None)
+        layouts = gather(
+            xxhash.xxh3_128_digest(work.shape.encode()) if len(memories) == len(addresses) else None
+        )
         if None in layouts:
             return {}
-        work.announce_shape &= len(set(layouts)) > 1  # A layout that all workers know needs no announcement.
+        # A layout that all workers know needs no announcement.
+        work.announce_shape &= len(set(layouts)) > 1
         return memories
 
     def _offer(self, work: Reduction) -> _Offer:
         buffers = self._buffers
         assert buffers is not None
         own = work.complete_sums() if work.route.own else ()
-        has_changed = bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
+        has_changed = (
+            bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
+        )
         sums = tuple((item.first, item.end, buffers.offset_of(item.buffer)) for item in own)
-        return _Offer(buffers.address.name, buffers.offset_of(work.result), sums, has_changed or work.announce_shape)
+        return _Offer(
+            buffers.address.name,
+            buffers.offset_of(work.result),
+            sums,
+            has_changed or work.announce_shape,
+        )
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce(self, work: Reduction, offers: Sequence[_Offer]) -> tuple[StepDecision, int]:
-        result, place, memories = work.result, work.route.place, self._memories
-        terms = [(range(first, end), memories[o.name][offset:]) for o in offers for first, end, offset in o.sums]
-        slices = _slices(work.shape.sections, tuple(adder for adder, offer in enumerate(offers) if offer.sums))
+        result = work.result
+        place = work.route.place
+        memories = self._memories
+        terms = [
+            (range(first, end), memories[o.name][offset:])
+            for o in offers
+            for first, end, offset in o.sums
+        ]
+        slices = _slices(
+            work.shape.sections, tuple(adder for adder, offer in enumerate(offers) if offer.sums)
+        )
         for adder, chunk in slices:
             if adder == place:
                 _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
@@ -144,40 +185,61 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
     route = work.route
     own = work.requests() if route.place <= route.last else None
     payloads = _exchange(work, 2, b"" if own is None else step_agreement.encode(own))
-    # Only the last active worker needs all requests. The others compare their digests with those of the first.
+    # Only the last active worker needs all requests. The others compare their digests with those of
+    # the first.
     needed = payloads[: route.last + 1] if route.place == route.last else payloads[:1]
     requests = [decode_control(payload, StepRequests) for payload in needed]
     if own is not None:
-        compare_digests(requests[0], work.step, chain=work.chain, weights=own.weights, state=own.state)
+        compare_digests(
+            requests[0], work.step, chain=work.chain, weights=own.weights, state=own.state
+        )
     return requests
 
 
-def _exchange_decision(work: Reduction, requests: Sequence[StepRequests], after: int) -> StepDecision:
+def _exchange_decision(
+    work: Reduction, requests: Sequence[StepRequests], after: int
+) -> StepDecision:
     """Return the decision for the step if all active workers have a result with the rolling hash `after`."""
-    route, own = work.route, after.to_bytes(_HASH_BYTES, "little")
+    route = work.route
+    own = after.to_bytes(_HASH_BYTES, "little")
     decision = None
     if route.place == route.last:
         # `after` is part of the stored decision, which must not depend on the transport.
-        decision = replace(work.decide(functools.reduce(step_agreement.merge, requests)), after=after)
-    payloads = _exchange(work, 3, own if decision is None else own + step_agreement.encode(decision))
+        decision = replace(
+            work.decide(functools.reduce(step_agreement.merge, requests)), after=after
+        )
+    payloads = _exchange(
+        work, 3, own if decision is None else own + step_agreement.encode(decision)
+    )
     decision = decision or decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)
     compare_digests(decision, work.step, chain=work.chain, weights=0)
     if any(not payload.startswith(own) for payload in payloads[: route.last + 1]):
-        reason = f"diverged: the result of step {work.step} has rolling hash {after:016x} only on some workers"
+        reason = (
+            f"diverged: the result of step {work.step} has rolling hash {after:016x} only on some "
+            "workers"
+        )
         raise LinkBroken("previous", reason, diverged=True)
     return decision
 
 
 @functools.lru_cache(maxsize=4)
-def _slices(sections: tuple[Section, ...], adders: tuple[int, ...]) -> tuple[tuple[int, Chunk], ...]:
-    """Divide a flat buffer equally among the given places. Returns the chunks in order, each with its place."""
+def _slices(
+    sections: tuple[Section, ...], adders: tuple[int, ...]
+) -> tuple[tuple[int, Chunk], ...]:
+    """Divide a flat buffer equally among the given places.
+
+    Returns the chunks in order, each with its place.
+    """
     chunks = []
     for section in sections:
         share = -(-(section.end - section.start) // (len(adders) * _ALIGNMENT)) * _ALIGNMENT
         for number, adder in enumerate(adders):
             start = section.start + number * share
             end = min(start + share, section.end)
-            chunks += [(adder, Chunk(section.dtype, at, min(at + PIECE, end))) for at in range(start, end, PIECE)]
+            chunks += [
+                (adder, Chunk(section.dtype, at, min(at + PIECE, end)))
+                for at in range(start, end, PIECE)
+            ]
     return tuple(chunks)
 
 
@@ -185,7 +247,9 @@ def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], ou
     """Write the canonical sum of one chunk of the terms to `out`."""
 
     def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-        return addition.add(chunk.dtype, left, right, out if target == "total" else np.empty_like(out))
+        return addition.add(
+            chunk.dtype, left, right, out if target == "total" else np.empty_like(out)
+        )
 
     total = blocks.sum([(slots, memory[chunk.start : chunk.end]) for slots, memory in terms], add)
     if total is not out:
@@ -193,16 +257,29 @@ def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], ou
 
 
 def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
-    """All-gather one payload from each worker, ordered by place. All workers send at once, to save a lap."""
-    previous, following, route = work.previous, work.following, work.route
+    """All-gather one payload from each worker, ordered by place.
+
+    All workers send at once, to save a lap.
+    """
+    previous = work.previous
+    following = work.following
+    route = work.route
     assert previous is not None
     assert following is not None
     payloads = [payload] * route.size
     for hop in range(1, route.size):
         following.send(Kind.TOKEN, work.step, number, hop, payload)
         header = previous.receive_header()
-        if (header.kind, header.step, header.piece, header.coverage) != (Kind.TOKEN, work.step, number, hop):
-            raise LinkBroken("previous", f"protocol error: received {header} in exchange {number} of step {work.step}")
+        if (header.kind, header.step, header.piece, header.coverage) != (
+            Kind.TOKEN,
+            work.step,
+            number,
+            hop,
+        ):
+            raise LinkBroken(
+                "previous",
+                f"protocol error: received {header} in exchange {number} of step {work.step}",
+            )
         payload = payloads[route.place - hop] = previous.receive_payload(header)
     return payloads
 

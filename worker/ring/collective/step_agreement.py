@@ -1,10 +1,11 @@
 """The control message that workers exchange after each all-reduce to agree on checkpoints and other actions.
 
-Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that computed the last
-micro-batch derives a decision from them (`decide`), which is sent to all workers with the all-reduce result. No
-external service or additional round trip is needed.
+Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that
+computed the last micro-batch derives a decision from them (`decide`), which is sent to all workers
+with the all-reduce result. No external service or additional round trip is needed.
 
-All functions are pure. The field names and the names of the two message classes are part of the wire format.
+All functions are pure. The field names and the names of the two message classes are part of the
+wire format.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ NEVER = 1 << 62
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """An assignment of micro-batch slots to workers. Plans are ordered by generation and then by version."""
+    """An assignment of micro-batch slots to workers.
+
+    Plans are ordered by generation and then by version.
+    """
 
     generation: int
     version: int
@@ -43,15 +47,21 @@ class SlotNote:
     """The outputs of a micro-batch other than its gradient, such as its metrics."""
 
     slot: int
-    # The global mean is the total of the sums divided by the total of the weights, both in slot order.
+    # The global mean is the total of the sums divided by the total of the weights, both in slot
+    # order.
     metrics: Sums = dataclasses.field(default_factory=dict)
     nonfinite: tuple[int, ...] = ()  # The slot's sample IDs if its gradient or loss is not finite.
-    lane: LaneNote | None = None  # The progress of the slot's stream partition, if it needs reporting.
-    accumulates: bool = False  # The optimizer step accumulates another round of slots after this one.
+    # The progress of the slot's stream partition, if it needs reporting.
+    lane: LaneNote | None = None
+    # The optimizer step accumulates another round of slots after this one.
+    accumulates: bool = False
 
 
 class SaveActivity(enum.IntEnum):
-    """What a worker is doing for the checkpoints in progress. The activity of a ring is the maximum."""
+    """What a worker is doing for the checkpoints in progress.
+
+    The activity of a ring is the maximum.
+    """
 
     IDLE = 0
     COMMITTING = 1
@@ -63,12 +73,16 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
     taken: int = 0  # The latest checkpoint that was started.
     saved: int = 0  # The latest checkpoint that was committed.
-    awaited: int = 0  # A leaving worker waits until this many steps are saved, in case too few nodes remain.
+    # A leaving worker waits until this many steps are saved, in case too few nodes remain.
+    awaited: int = 0
     is_due: bool = False
     activity: SaveActivity = SaveActivity.IDLE
 
     def merge(self, other: SaveStatus) -> SaveStatus:
-        """Combine two statuses. A new worker that has missed the latest checkpoint cannot make the next one due."""
+        """Combine two statuses.
+
+        A new worker that has missed the latest checkpoint cannot make the next one due.
+        """
         taken, is_due = max((self.taken, self.is_due), (other.taken, other.is_due))
         return SaveStatus(
             taken=taken,
@@ -86,24 +100,32 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
     saving: SaveStatus = SaveStatus()
     ledger: int = -1  # The latest step whose ledger record is known to be stored.
-    chain: int = 0  # The first owner's rolling hash before this step. Each worker compares it with its own.
+    # The first owner's rolling hash before this step. Each worker compares it with its own.
+    chain: int = 0
     # The first owner's digest of the weights, or 0.
     weights: int = 0
     notes: tuple[SlotNote, ...] = ()  # In slot order.
-    switch: int = 0  # The generation of a graceful change that all of these workers have received, or 0.
-    has_joining_worker: bool = False  # A worker outside the ring is syncing from one of these workers.
+    # The generation of a graceful change that all of these workers have received, or 0.
+    switch: int = 0
+    # A worker outside the ring is syncing from one of these workers.
+    has_joining_worker: bool = False
     stopping: bool = False  # The job was asked to stop.
-    # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this step, or 0.
+    # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this
+    # step, or 0.
     state: int = 0
     sent: int = 0  # The digest of the partial sums that the previous worker has sent.
     attempts: tuple[Attempt, ...] = ()  # The results of the redundant computation.
-    exact_gradients: bool = True  # All of these workers expect bitwise identical gradients in `attempts`.
-    left_loop: frozenset[str] = frozenset()  # The workers whose scripts have left the loop. Their slots are empty.
-    # The earliest step at which one of the scripts that have left on their own had entered the loop.
+    # All of these workers expect bitwise identical gradients in `attempts`.
+    exact_gradients: bool = True
+    # The workers whose scripts have left the loop. Their slots are empty.
+    left_loop: frozenset[str] = frozenset()
+    # The earliest step at which one of the scripts that have left on their own had entered the
+    # loop.
     left_since: int = NEVER
     runs_since: int = NEVER  # The same for the scripts that are still in the loop.
     servers: bool = False  # A worker's connections to the reduction servers have changed.
-    reference: Attempt | None = None  # The digests of a micro-batch, for a joining worker to reproduce.
+    # The digests of a micro-batch, for a joining worker to reproduce.
+    reference: Attempt | None = None
 
 
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -112,8 +134,10 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     Checkpoints store it as part of `Committed`, so its encoded field names must not change.
     """
 
-    owners: tuple[Range, ...]  # The assignment of the next step, in ring order. It is empty if the run ends.
-    leaving: frozenset[str] = frozenset()  # The workers whose request to leave is granted. They have no slots.
+    # The assignment of the next step, in ring order. It is empty if the run ends.
+    owners: tuple[Range, ...]
+    # The workers whose request to leave is granted. They have no slots.
+    leaving: frozenset[str] = frozenset()
     checkpoint: bool = False  # The owners of this step save the state after it.
     saving: SaveStatus = SaveStatus()  # Copied from the requests.
     ledger: int = -1  # The ledger records up to this step are stored.
@@ -125,18 +149,24 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: Mapping[str, float] = {}  # The global means of the slots' metrics.
     # The index and the sample IDs of each slot whose gradient or loss is not finite.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
-    after: int = 0  # The last owner's rolling hash after this step. It detects a result that was corrupted in transit.
+    # The last owner's rolling hash after this step. It detects a result that was corrupted in
+    # transit.
+    after: int = 0
     state: int = 0
     # If this verdict does not commit, all other fields must be ignored.
     audit: Verdict = AGREED
-    # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to its repetition.
+    # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to
+    # its repetition.
     left_loop: frozenset[str] = msgspec.field(default=frozenset(), name="away")
-    ends_run: bool = msgspec.field(default=False, name="over")  # The run ends with the state before this step.
+    # The run ends with the state before this step.
+    ends_run: bool = msgspec.field(default=False, name="over")
     lanes: tuple[tuple[int, LaneNote], ...] = ()  # Each slot's note on its stream partition.
-    weights_of_metrics: tuple[float, ...] = ()  # The total weight of each metric, in the order of `metrics`.
+    # The total weight of each metric, in the order of `metrics`.
+    weights_of_metrics: tuple[float, ...] = ()
     # The optimizer does not step yet. This gradient is added to the next one.
     accumulates: bool = msgspec.field(default=False, name="goes_on")
-    servers: bool = False  # The workers agree on the reduction servers again before the next all-reduce.
+    # The workers agree on the reduction servers again before the next all-reduce.
+    servers: bool = False
     reference: Attempt | None = None  # See `StepRequests`.
 
     @property
@@ -146,7 +176,10 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """The metadata of a committed step. Checkpoints store it, so its encoded field names must not change."""
+    """The metadata of a committed step.
+
+    Checkpoints store it, so its encoded field names must not change.
+    """
 
     step: int
     generation: int
@@ -158,7 +191,10 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 def merge(a: StepRequests, b: StepRequests) -> StepRequests:
-    """Combine the control message contributions of two workers. The order of the arguments does not matter."""
+    """Combine the control message contributions of two workers.
+
+    The order of the arguments does not matter.
+    """
     candidates = [p for p in (a.plan, b.plan) if p is not None]
     latest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
     return StepRequests(
@@ -179,7 +215,9 @@ def merge(a: StepRequests, b: StepRequests) -> StepRequests:
         left_since=min(a.left_since, b.left_since),
         runs_since=min(a.runs_since, b.runs_since),
         servers=a.servers or b.servers,
-        reference=min(filter(None, (a.reference, b.reference)), key=lambda attempt: attempt.slot, default=None),
+        reference=min(
+            filter(None, (a.reference, b.reference)), key=lambda attempt: attempt.slot, default=None
+        ),
     )
 
 
@@ -196,13 +234,14 @@ def decide(
 ) -> StepDecision:
     """Assign the micro-batch slots of the next step, and grant or defer the workers' other requests.
 
-    A new assignment from the shards service is used only if it `is_applicable`. The slots of leaving workers go to the
-    remaining workers. If all workers leave, the run stops after this step. Unless the job was asked to stop, leaving is
-    deferred in two cases: a syncing worker still needs the state, or too few workers would remain and the state is not
-    saved yet.
+    A new assignment from the shards service is used only if it `is_applicable`. The slots of
+    leaving workers go to the remaining workers. If all workers leave, the run stops after this
+    step. Unless the job was asked to stop, leaving is deferred in two cases: a syncing worker still
+    needs the state, or too few workers would remain and the state is not saved yet.
 
     Args:
-        current: The workers that were up to date in the recovery handshake. Others may have caught up since.
+        current: The workers that were up to date in the recovery handshake. Others may have caught
+            up since.
         too_few: Returns whether the given remaining workers are too few to continue.
     """
     ranges = tuple(owners)
@@ -212,7 +251,9 @@ def decide(
     staying = [w for w in busy if w not in requests.leaving]
     if not staying and not requests.stopping:  # A stopping run needs no successors.
         staying = [w for w in ring if w in current and w not in requests.leaving]
-    syncing = requests.has_joining_worker or any(w not in current and w not in requests.leaving for w in ring)
+    syncing = requests.has_joining_worker or any(
+        w not in current and w not in requests.leaving for w in ring
+    )
     # A stream's epoch has ended.
     ended = sum(note.lane is not None and note.lane.ended for note in requests.notes) == slots
     accumulates = not ended and any(note.accumulates for note in requests.notes)
@@ -232,7 +273,9 @@ def decide(
         owners=tuple(r for r in ranges if r.end > r.first),
         leaving=requests.leaving,
         # A run that stops saves its final state in any case.
-        checkpoint=is_due and saving.activity is SaveActivity.IDLE and not (stop or requests.stopping or accumulates),
+        checkpoint=is_due
+        and saving.activity is SaveActivity.IDLE
+        and not (stop or requests.stopping or accumulates),
         saving=saving,
         ledger=requests.ledger,
         stop=stop,
@@ -255,7 +298,9 @@ def decide(
     )
 
 
-def is_applicable(plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]) -> bool:
+def is_applicable(
+    plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]
+) -> bool:
     """Return whether a micro-batch assignment is valid for this generation, its workers and their ring order."""
     order = {worker: place for place, worker in enumerate(ring)}
     busy = [r.worker for r in plan.ranges if r.end > r.first]
@@ -270,8 +315,13 @@ def is_applicable(plan: Plan, slots: int, generation: int, ring: Sequence[str], 
 
 # ----------------------------------------------------------------------------------------------------- Serialization
 
-_HEADS = {kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1] for kind in (StepRequests, StepDecision)}
-"""The prefix of each kind of control message, which is encoded as the pair of its kind and its content."""
+_HEADS = {
+    kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1]
+    for kind in (StepRequests, StepDecision)
+}
+"""The prefix of each kind of control message, which is encoded as the pair of its kind and its
+content.
+"""
 
 
 def encode(control: StepRequests | StepDecision) -> bytes:
@@ -290,7 +340,8 @@ def decode(data: bytes) -> StepRequests | StepDecision:
 def can_exit(worker: str, decision: StepDecision, owners: Sequence[Range]) -> bool:
     """Return whether a worker may exit: its request to leave was granted, and an active worker remains.
 
-    The remaining worker must be in `owners`, the workers that computed micro-batches in this step. An idle worker does
-    not count, because it cannot add requests to the control message and may also be about to leave.
+    The remaining worker must be in `owners`, the workers that computed micro-batches in this step.
+    An idle worker does not count, because it cannot add requests to the control message and may
+    also be about to leave.
     """
     return worker in decision.leaving and any(one.worker not in decision.leaving for one in owners)

@@ -1,10 +1,12 @@
 """The transports that can perform the all-reduce, and their requirements.
 
-To add a transport, implement `Transport`, add an entry to `TRANSPORTS`, and add its name to the ``transport`` setting.
-The handshake, the control message and state transfers always use the ring's own links.
+To add a transport, implement `Transport`, add an entry to `TRANSPORTS`, and add its name to the
+``transport`` setting. The handshake, the control message and state transfers always use the ring's
+own links.
 
-``python -m reknit.worker.ring.collective.transport NAME`` exits with status 0 if that transport can work on this
-machine. Otherwise it prints one line of JSON with the fields ``error`` and ``hint``, and exits with status 2.
+``python -m reknit.worker.ring.collective.transport NAME`` exits with status 0 if that transport can
+work on this machine. Otherwise it prints one line of JSON with the fields ``error`` and ``hint``,
+and exits with status 2.
 """
 
 from __future__ import annotations
@@ -68,14 +70,18 @@ class TransportSpec:
     create: Callable[[torch.device, Callable[[], bool]], Transport]
     check_machine: Callable[[], None] = lambda: None
     check_parameters: Callable[[Sequence[torch.Tensor]], None] = lambda _parameters: None
-    on_device: bool = False  # It reduces the gradients on the model's device, so they are not copied to the host.
+    # It reduces the gradients on the model's device, so they are not copied to the host.
+    on_device: bool = False
     # Extends the rolling hash with a result in host memory, in the same way as the transport does.
     rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash
     usage: str = ""  # Follows the name in the list of available transports.
 
 
 def process_group_transport(
-    name: str, device_type: str, make: GroupFactory, check_machine: Callable[[], None] = lambda: None
+    name: str,
+    device_type: str,
+    make: GroupFactory,
+    check_machine: Callable[[], None] = lambda: None,
 ) -> TransportSpec:
     """Return the specification of a transport that reduces gradients over a process group."""
     return TransportSpec(
@@ -90,7 +96,9 @@ def process_group_transport(
 
 TRANSPORTS = {
     "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport()),
-    "nccl": process_group_transport("nccl", "cuda", group_transport.NcclGroup, group_transport.check_nccl),
+    "nccl": process_group_transport(
+        "nccl", "cuda", group_transport.NcclGroup, group_transport.check_nccl
+    ),
     "gloo": process_group_transport("gloo", "cpu", group_transport.GlooGroup),
 }
 
@@ -102,7 +110,9 @@ class PinnedShape(Shape):
     def empty(self) -> Buffer:
         """Allocate an uninitialized gradient buffer, in pinned memory if the accelerator supports that."""
         try:
-            buffer: Buffer = torch.empty(self.nbytes, dtype=torch.uint8, device=HOST, pin_memory=True).numpy()
+            buffer: Buffer = torch.empty(
+                self.nbytes, dtype=torch.uint8, device=HOST, pin_memory=True
+            ).numpy()
         except NotImplementedError:
             return super().empty()
         return buffer
@@ -113,7 +123,8 @@ class TransportChoice:
 
     Attributes:
         on_device, rolling_hash: See `TransportSpec`.
-        supports_overlap: Whether the transport can read gradients where the backward pass produces them.
+        supports_overlap: Whether the transport can read gradients where the backward pass produces
+            them.
     """
 
     def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
@@ -125,8 +136,15 @@ class TransportChoice:
         self.supports_overlap = self.on_device or all(tensor.device == HOST for tensor in tensors)
 
     def buffer_shape(self, shape: Shape) -> Shape:
-        """Return the layout to allocate gradient buffers with. They are pinned if gradients are downloaded."""
-        return shape if self.on_device or self._device == HOST else PinnedShape(shape.sections, shape.schema)
+        """Return the layout to allocate gradient buffers with.
+
+        They are pinned if gradients are downloaded.
+        """
+        return (
+            shape
+            if self.on_device or self._device == HOST
+            else PinnedShape(shape.sections, shape.schema)
+        )
 
     @property
     def reduces_in_place(self) -> bool:
@@ -134,12 +152,18 @@ class TransportChoice:
         return not self.on_device and self._device == HOST
 
     def create(self, interrupted: Callable[[], bool]) -> Transport:
-        """Create the transport. It must stop waiting for other workers once `interrupted` returns True."""
+        """Create the transport.
+
+        It must stop waiting for other workers once `interrupted` returns True.
+        """
         return self._spec.create(self._device, interrupted)
 
 
 def get_transport_spec(name: str) -> TransportSpec:
-    """Look up a transport. Raises `UsageError` if it does not exist or cannot work on this machine."""
+    """Look up a transport.
+
+    Raises `UsageError` if it does not exist or cannot work on this machine.
+    """
     if name not in TRANSPORTS:
         choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
         raise UsageError(f"unknown transport {name!r}", hint=f"use {choices}")

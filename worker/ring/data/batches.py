@@ -25,16 +25,24 @@ Collate = Callable[[list[Any]], Any]
 
 
 def length_of(dataset: Any, call: str = "ring.steps") -> int:
-    """Return the length of a map-style dataset. ``call`` names the calling API in error messages."""
+    """Return the length of a map-style dataset.
+
+    ``call`` names the calling API in error messages.
+    """
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
         raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} cannot be split by sample: it has no __len__ or no __getitem__",
-            hint=f"pass a map-style dataset to {call}; the samples of an iterable have no indices that all workers "
-            "could share",
+            f"{type(dataset).__name__} cannot be split by sample: it has no __len__ or no "
+            "__getitem__",
+            hint=(
+                f"pass a map-style dataset to {call}; the samples of an iterable have no indices "
+                "that all workers could share"
+            ),
         )
     samples = len(dataset)
     if samples < 1:
-        raise UsageError(f"the dataset passed to {call} is empty", hint="check its path and filters")
+        raise UsageError(
+            f"the dataset passed to {call} is empty", hint="check its path and filters"
+        )
     return samples
 
 
@@ -42,8 +50,11 @@ class Fetched(msgspec.Struct, frozen=True):
     """A collated micro-batch and its size."""
 
     batch: Any
-    size: int  # Number of samples in the batch. It is less than requested if the collate function dropped some.
-    size_warning: str = ""  # Warning to print if the loss is weighted by `size`; empty if the size is certain.
+    # Number of samples in the batch. It is less than requested if the collate function dropped
+    # some.
+    size: int
+    # Warning to print if the loss is weighted by `size`; empty if the size is certain.
+    size_warning: str = ""
     about: Any = None  # Additional information from the source, such as a position in a stream.
 
 
@@ -54,11 +65,15 @@ class Fetch:
         self._own = collate is not None
         self._dataset = dataset
         self._collate = collate or default_collate
-        self._many: Callable[[Sequence[int]], list[Any]] | None = getattr(dataset, "__getitems__", None)
+        self._many: Callable[[Sequence[int]], list[Any]] | None = getattr(
+            dataset, "__getitems__", None
+        )
 
     def __call__(self, ids: Sequence[int]) -> Fetched:
         """Load the dataset samples with the given indices and collate them into a micro-batch."""
-        return self.collated(self._many(list(ids)) if self._many is not None else [self._dataset[i] for i in ids])
+        return self.collated(
+            self._many(list(ids)) if self._many is not None else [self._dataset[i] for i in ids]
+        )
 
     def collated(self, items: list[Any]) -> Fetched:
         """Collate loaded samples, and determine how many of them the batch contains."""
@@ -73,7 +88,8 @@ class Fetch:
             batch = None  # All samples were None, so there was nothing to collate.
         size = size_of(batch, items)
         if batch is None and not missing:
-            size = len(items)  # The collate function returns nothing; the script gets its data elsewhere.
+            # The collate function returns nothing; the script gets its data elsewhere.
+            size = len(items)
         size_warning = "" if size == len(items) else _size_warning(size, len(items), missing)
         return Fetched(batch, len(items) if size is None else size, size_warning)
 
@@ -81,30 +97,34 @@ class Fetch:
 def _size_warning(size: int | None, samples: int, missing: int) -> str:
     if size is not None:
         return (
-            f"a batch contains {size} samples although {samples} were requested, and is weighted by the number it "
-            "contains. If the loss is a mean over something else, such as tokens, pass their count: "
-            "step.backward(loss, weight=count)"
+            f"a batch contains {size} samples although {samples} were requested, and is weighted "
+            "by the number it contains. If the loss is a mean over something else, such as "
+            "tokens, pass their count: step.backward(loss, weight=count)"
         )
     if missing:
         return (
-            f"the dataset returned None for {missing} of {samples} samples, and the size of the batch cannot be "
-            "determined, so it is weighted as a full batch. Pass its size: step.backward(loss, weight=size)"
+            f"the dataset returned None for {missing} of {samples} samples, and the size of the "
+            "batch cannot be determined, so it is weighted as a full batch. Pass its size: "
+            "step.backward(loss, weight=size)"
         )
     return ""
 
 
 def _no_slots(_step: int) -> Sequence[int]:
-    return ()  # A lambda could not be pickled for loader processes that are not started with `fork`.
+    # A lambda could not be pickled for loader processes that are not started with `fork`.
+    return ()
 
 
 class Batches:
     """Provides the micro-batches of a map-style dataset according to a sample schedule.
 
-    This is also the base class for the other sources of micro-batches: data loaders, iterable datasets, and scripts
-    that generate their own data.
+    This is also the base class for the other sources of micro-batches: data loaders, iterable
+    datasets, and scripts that generate their own data.
     """
 
-    def __init__(self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None) -> None:
+    def __init__(
+        self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None
+    ) -> None:
         self.schedule = schedule
         self.dataset = dataset
         self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())
@@ -112,17 +132,22 @@ class Batches:
         self._own = ReachableGenerators(dataset=dataset, collate=collate)
         self._last_fetch = Fetched(None, 0)
         self._fetched = False
-        self.declared_generators: list[tuple[str, Any]] = []  # See `random_generators.find_declared`.
-        # Returns the slots that this worker is expected to compute in a step. It is used for prefetching.
+        # See `random_generators.find_declared`.
+        self.declared_generators: list[tuple[str, Any]] = []
+        # Returns the slots that this worker is expected to compute in a step. It is used for
+        # prefetching.
         self.owned: Callable[[int], Sequence[int]] = _no_slots
-        self.first_order = 0  # Digest of the first epoch's sample order, if a sampler determines that order.
+        # Digest of the first epoch's sample order, if a sampler determines that order.
+        self.first_order = 0
 
     def close(self) -> None:
         """Release the resources that are used to load micro-batches, such as data loader processes."""
 
     def content(self, seconds: float, /) -> Content:
         """Return a fingerprint of the dataset's content, spending at most about ``seconds`` of CPU time on it."""
-        return dataset_fingerprint.compute(self.dataset, self.schedule.samples, self.seed, seconds=seconds)
+        return dataset_fingerprint.compute(
+            self.dataset, self.schedule.samples, self.seed, seconds=seconds
+        )
 
     def epoch_of(self, step: int) -> int:
         """Return the epoch that contains ``step``."""
@@ -137,7 +162,10 @@ class Batches:
         return False
 
     def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
-        """Advance the position in an iterable dataset after a step is committed. Does nothing for other datasets."""
+        """Advance the position in an iterable dataset after a step is committed.
+
+        Does nothing for other datasets.
+        """
 
     def note(self, _step: int, _slot: int, /) -> LaneNote | None:
         """Return the position in an iterable dataset after a micro-batch, or None for other kinds of dataset."""
@@ -156,7 +184,10 @@ class Batches:
         return None
 
     def restore(self, position: Any, step: int) -> None:
-        """Restore the dataset position that `export` saved before ``step``. ``position`` is None if none was saved."""
+        """Restore the dataset position that `export` saved before ``step``.
+
+        ``position`` is None if none was saved.
+        """
 
     def count(self, step: int) -> int:
         """Return the number of samples in the global batch of ``step``."""
@@ -164,11 +195,17 @@ class Batches:
         return end - first
 
     def drawn(self, _step: int, /) -> EpochOrder | None:
-        """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
+        """Return the sample order of the step's epoch, if a sampler has already produced it.
+
+        Thread-safe.
+        """
         return None
 
     def order_of(self, step: int) -> tuple[int, int] | None:
-        """Return the step's epoch and the digest of its sample order, if a sampler has produced it. Thread-safe."""
+        """Return the step's epoch and the digest of its sample order, if a sampler has produced it.
+
+        Thread-safe.
+        """
         drawn = self.drawn(step)
         return None if drawn is None else (self.schedule.epoch_of(step), drawn.digest)
 
@@ -183,7 +220,10 @@ class Batches:
         return self._last_fetch.size_warning
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``. Thread-safe."""
+        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
+
+        Thread-safe.
+        """
         last = self._last
         if last[:2] != (step, slot):
             last = self._last = (step, slot, tuple(self.schedule.slot_samples(step, slot).tolist()))
@@ -213,7 +253,8 @@ class Batches:
     def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
         """Seed the random number generators identically on all workers, for the code after a step's micro-batches.
 
-        ``passes`` selects a different seed for each repeated pass over the micro-batches of the same step.
+        ``passes`` selects a different seed for each repeated pass over the micro-batches of the
+        same step.
         """
         self.seed_all(slot_seed(self.schedule.seed, step, self.schedule.slots + passes))
 
@@ -231,8 +272,9 @@ class Batches:
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:
     """Return the number of samples in a batch that was collated from ``items``, or None if it is ambiguous.
 
-    The function compares the lengths of the batch's fields. If any field has one entry for each item, no sample was
-    dropped. Otherwise, if all fields have the same length, that length is the size.
+    The function compares the lengths of the batch's fields. If any field has one entry for each
+    item, no sample was dropped. Otherwise, if all fields have the same length, that length is the
+    size.
     """
     if batch is None:
         return 0
@@ -244,7 +286,9 @@ def size_of(batch: Any, items: Sequence[Any]) -> int | None:
     else:
         parts = _parts(batch)
     shapes = {shape for item in items for shape in _shapes(item)}
-    lengths = {length for part in parts if (length := _length(part, len(items), shapes)) is not None}
+    lengths = {
+        length for part in parts if (length := _length(part, len(items), shapes)) is not None
+    }
     if len(items) in lengths:
         return len(items)
     return lengths.pop() if len(lengths) == 1 else None
@@ -255,20 +299,31 @@ def _parts(batch: Any) -> list[Any]:
         return list(batch.values())
     if hasattr(batch, "shape"):
         return [batch]
-    return list(getattr(batch, "__dict__", {}).values())  # The batch is an instance of a user-defined class.
+    # The batch is an instance of a user-defined class.
+    return list(getattr(batch, "__dict__", {}).values())
 
 
 def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
     shape = getattr(part, "shape", None)
     if shape is None:
-        return len(part) if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping)) else None
+        return (
+            len(part)
+            if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping))
+            else None
+        )
     if len(shape) > 1 and shape[1] == samples and tuple(shape[1:]) not in shapes:
         return samples  # The layout is (time, batch, ...).
     return int(shape[0]) if len(shape) else None
 
 
 def _shapes(item: Any) -> list[tuple[int, ...]]:
-    parts = item.values() if isinstance(item, Mapping) else item if isinstance(item, (tuple, list)) else (item,)
+    parts = (
+        item.values()
+        if isinstance(item, Mapping)
+        else item
+        if isinstance(item, (tuple, list))
+        else (item,)
+    )
     return [tuple(part.shape) for part in parts if hasattr(part, "shape")]
 
 
@@ -308,7 +363,8 @@ class Draws(Batches):
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
         super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
-        self._last_fetch = Fetched(None, 1)  # Each draw has weight 1 unless the script passes a different weight.
+        # Each draw has weight 1 unless the script passes a different weight.
+        self._last_fetch = Fetched(None, 1)
 
     def content(self, _seconds: float, /) -> Content:
         """Return an empty fingerprint, because there is no dataset to compare."""

@@ -27,14 +27,20 @@ def batches_of(
     """Create the source of micro-batches from the arguments of ``ring.steps``.
 
     Raises:
-        UsageError: If the type of ``data`` is not supported, or if another argument conflicts with it.
+        UsageError: If the type of ``data`` is not supported, or if another argument conflicts with
+            it.
     """
     if data is None:
-        return _draws(steps, slots, seed, other=micro_batch is not None or collate is not None or epochs != 1)
+        return _draws(
+            steps, slots, seed, other=micro_batch is not None or collate is not None or epochs != 1
+        )
     if isinstance(data, DataLoader) and (micro_batch is not None or collate is not None):
         raise UsageError(
             "ring.steps does not accept micro_batch or collate together with a DataLoader",
-            hint="remove these arguments: the loader's batch_size is the micro-batch size, and its collate_fn is used",
+            hint=(
+                "remove these arguments: the loader's batch_size is the micro-batch size, and "
+                "its collate_fn is used"
+            ),
         )
     stream = _stream_of(data)
     if stream is not None:
@@ -79,21 +85,29 @@ def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
             hint="use ring.steps(None, steps=…, slots=…) if the script generates its own batches",
         )
     if steps < 1:
-        raise UsageError(f"steps must be at least 1, got {steps}", hint="pass a positive number of steps to ring.steps")
+        raise UsageError(
+            f"steps must be at least 1, got {steps}",
+            hint="pass a positive number of steps to ring.steps",
+        )
     if other:
         raise UsageError(
             "ring.steps does not accept epochs, micro_batch or collate without a dataset",
-            hint="use ring.steps(None, steps=…, slots=…), where slots is the number of micro-batches per step",
+            hint=(
+                "use ring.steps(None, steps=…, slots=…), where slots is the number of "
+                "micro-batches per step"
+            ),
         )
     return Draws(steps, slots, seed)
 
 
-def resolve_eval_inputs(data: Any, micro_batch: int | None, collate: Collate | None) -> tuple[Any, int, Collate | None]:
+def resolve_eval_inputs(
+    data: Any, micro_batch: int | None, collate: Collate | None
+) -> tuple[Any, int, Collate | None]:
     """Return the dataset, the micro-batch size and the collate function for ``ring.evaluate``.
 
     Raises:
-        UsageError: If the loader has an iterable dataset or no batching, or if a dataset is given without
-            ``micro_batch``.
+        UsageError: If the loader has an iterable dataset or no batching, or if a dataset is given
+            without ``micro_batch``.
     """
     if not isinstance(data, DataLoader):
         if micro_batch is None:
@@ -105,10 +119,14 @@ def resolve_eval_inputs(data: Any, micro_batch: int | None, collate: Collate | N
     if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
         raise UnsupportedInRingMode(
             "ring.evaluate cannot split a loader that has an iterable dataset or batch_size=None",
-            hint="pass a dataset with __len__ and __getitem__, or run your own evaluation loop on every worker",
+            hint=(
+                "pass a dataset with __len__ and __getitem__, or run your own evaluation loop on "
+                "every worker"
+            ),
         )
     batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
-    dataset, drawn = data.dataset, batches.drawn(0)
+    dataset = data.dataset
+    drawn = batches.drawn(0)
     if drawn is not None:
         dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
     return dataset, micro_batch or batches.schedule.micro_batch, collate or custom_collate(data)

@@ -1,8 +1,8 @@
 """Provides micro-batches from a map-style ``DataLoader``, using its sampler, batch size and worker processes.
 
-All workers must use the same sample order, regardless of when they join the job. ``SamplerOrder`` therefore iterates
-over a copy of the sampler, with a seed that depends only on the epoch. If the script modifies its sampler between
-epochs, the change applies to the next epoch.
+All workers must use the same sample order, regardless of when they join the job. ``SamplerOrder``
+therefore iterates over a copy of the sampler, with a seed that depends only on the epoch. If the
+script modifies its sampler between epochs, the change applies to the next epoch.
 """
 
 from __future__ import annotations
@@ -28,7 +28,14 @@ from torch.utils.data import (
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events.common import Order
-from reknit.job.sampling.drawn_order import Batch, EpochOrder, interleave, rebatch, split_batches, split_by_rank
+from reknit.job.sampling.drawn_order import (
+    Batch,
+    EpochOrder,
+    interleave,
+    rebatch,
+    split_batches,
+    split_by_rank,
+)
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.state.tensors import content_digest
@@ -38,22 +45,28 @@ from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
 from .random_generators import ReachableGenerators
 
 _KEPT = 2
-"""Number of epochs whose order is cached: the current one, and the previous one for steps that are still in progress.
+"""Number of epochs whose order is cached: the current one, and the previous one for steps that are
+still in progress.
 """
 
 
 _FEW = 8
 _ENDLESS = 4
-"""A sampler without a length is treated as infinite if it yields more than this multiple of the dataset's size."""
+"""A sampler without a length is treated as infinite if it yields more than this multiple of the
+dataset's size.
+"""
 
 
 class SamplerOrder:
-    """Groups the indices from a sampler into the micro-batches of each epoch. Only `known` is thread-safe.
+    """Groups the indices from a sampler into the micro-batches of each epoch.
+
+    Only `known` is thread-safe.
 
     Args:
         sampler: A sampler that yields single indices, or a batch sampler that yields lists of them.
         size: The micro-batch size, or None for a batch sampler.
-        samples: The size of the dataset. It is also the length of an epoch if the sampler is infinite.
+        samples: The size of the dataset. It is also the length of an epoch if the sampler is
+            infinite.
         drop_last: Whether to drop an incomplete last batch.
         seed: The seed from which the seed of each epoch is derived.
         seed_all: A function that seeds the global generators.
@@ -72,17 +85,23 @@ class SamplerOrder:
         seed: int,
         seed_all: Callable[[int], None],
     ) -> None:
-        self._sampler, self._size, self._drop_last = sampler, size, drop_last
-        self._seed, self._seed_all = seed, seed_all
+        self._sampler = sampler
+        self._size = size
+        self._drop_last = drop_last
+        self._seed = seed
+        self._seed_all = seed_all
         self._epochs: dict[int, EpochOrder] = {}
         self._count = 0
-        self._samples, self._batch = samples, size or 1
+        self._samples = samples
+        self._batch = size or 1
         self._iterators: tuple[int, list[Iterator[Any]]] = (-1, [])
-        self.endless = not _has_length(sampler) and self._is_infinite()  # Whether the sampler is infinite.
+        # Whether the sampler is infinite.
+        self.endless = not _has_length(sampler) and self._is_infinite()
         self._count = len(self.draw(0).batches)
         if not self._count:
             raise UsageError(
-                f"{type(sampler).__name__} yields no samples", hint="check the length of the sampler and drop_last"
+                f"{type(sampler).__name__} yields no samples",
+                hint="check the length of the sampler and drop_last",
             )
 
     @property
@@ -104,7 +123,11 @@ class SamplerOrder:
         if known is not None:
             return known
         # DistributedSampler has its own generator, so it leaves the global ones unchanged.
-        with nullcontext() if type(self._sampler) is DistributedSampler and self._size else preserve_rng():
+        with (
+            nullcontext()
+            if type(self._sampler) is DistributedSampler and self._size
+            else preserve_rng()
+        ):
             batches = self._next_epoch(epoch) if self.endless else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
@@ -115,7 +138,9 @@ class SamplerOrder:
                     hint="all epochs of a run must have the same number of steps",
                 ) from error
         drawn = _summarize_order(batches)
-        self._epochs = {e: d for e, d in self._epochs.items() if abs(e - epoch) < _KEPT} | {epoch: drawn}
+        self._epochs = {e: d for e, d in self._epochs.items() if abs(e - epoch) < _KEPT} | {
+            epoch: drawn
+        }
         return drawn
 
     def _batches(self, epoch: int) -> list[Batch]:
@@ -133,7 +158,8 @@ class SamplerOrder:
         for rank in range(shared.num_replicas):
             one = _copy(sampler_copy)
             (one if shared is sampler_copy else one.sampler).rank = rank
-            _set_epoch(one, epoch)  # The rank is set first, because some samplers select their shard in set_epoch.
+            # The rank is set first, because some samplers select their shard in set_epoch.
+            _set_epoch(one, epoch)
             each.append(self._iterate(one, epoch))
         self._check_ranks(each)
         return interleave(each)
@@ -151,7 +177,10 @@ class SamplerOrder:
         """Take one epoch of batches from an infinite sampler, first skipping earlier epochs if necessary."""
         if self._iterators[0] != epoch:
             sampler_copy = _copy(self._sampler)
-            each = [_copy(sampler_copy) for _ in range(sampler_copy.num_replicas if _has_ranks(sampler_copy) else 1)]
+            each = [
+                _copy(sampler_copy)
+                for _ in range(sampler_copy.num_replicas if _has_ranks(sampler_copy) else 1)
+            ]
             for rank, one in enumerate(each):
                 if len(each) > 1:
                     one.rank = rank
@@ -164,7 +193,11 @@ class SamplerOrder:
         for iterator in self._iterators[1]:
             self._seed_for(epoch)
             taken = list(itertools.islice(iterator, count))
-            found.append([list(batch) for batch in taken] if self._size is None else split_batches(taken, self._batch))
+            found.append(
+                [list(batch) for batch in taken]
+                if self._size is None
+                else split_batches(taken, self._batch)
+            )
         self._iterators = epoch + 1, self._iterators[1]
         self._check_ranks(found)
         return interleave(found)
@@ -173,7 +206,9 @@ class SamplerOrder:
         """Raise an error if the sampler ignores its ``rank``, since training would then use only one rank's samples."""
         if len(each) < 2 or self._count:
             return
-        first, *others = (list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1]))
+        first, *others = (
+            list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1])
+        )
         if all(repr(one) == repr(first) for one in others):
             ignores_rank = len(first) > 1
         else:  # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
@@ -182,10 +217,14 @@ class SamplerOrder:
             ignores_rank = ignores_rank and all(set(map(repr, one)) == share for one in others)
         if ignores_rank:
             raise UnsupportedInRingMode(
-                f"{type(self._sampler).__name__} yields the same samples for every value of its rank attribute. "
-                "It selects its shard in the constructor, but a ring worker computes the batches of several ranks",
-                hint="select the shard in __iter__ from self.rank and self.num_replicas, as DistributedSampler does. "
-                "If the ranks have the same samples on purpose, create the sampler with num_replicas=1 and rank=0",
+                f"{type(self._sampler).__name__} yields the same samples for every value of its "
+                "rank attribute. It selects its shard in the constructor, but a ring worker "
+                "computes the batches of several ranks",
+                hint=(
+                    "select the shard in __iter__ from self.rank and self.num_replicas, as "
+                    "DistributedSampler does. If the ranks have the same samples on purpose, "
+                    "create the sampler with num_replicas=1 and rank=0"
+                ),
             )
 
     def _seed_for(self, epoch: int) -> int:
@@ -200,12 +239,17 @@ class SamplerOrder:
         return split_batches(list(sampler), self._size, drop_last=self._drop_last)
 
     def _distributed(self, sampler: DistributedSampler[Any]) -> list[Batch]:
-        """Draw the samples of all ranks in one pass. Each rank's samples are a strided slice of the result."""
+        """Draw the samples of all ranks in one pass.
+
+        Each rank's samples are a strided slice of the result.
+        """
         ranks, samples = sampler.num_replicas, len(sampler.dataset)  # type: ignore[arg-type]
         sampler.num_replicas, sampler.rank, sampler.num_samples = 1, 0, sampler.total_size
         assert self._size is not None
         padding = max(0, sampler.total_size - samples)
-        return split_by_rank(list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last)
+        return split_by_rank(
+            list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last
+        )
 
 
 def _sampler_order(
@@ -215,22 +259,33 @@ def _sampler_order(
     if batch_sampler is None:  # Each item of the dataset is a whole batch.
         return SamplerOrder(sampler, 1, samples, drop_last=False, seed=seed, seed_all=seed_all), 1
     if type(batch_sampler) is BatchSampler:
-        size, drop_last = batch_sampler.batch_size, batch_sampler.drop_last
-        order = SamplerOrder(batch_sampler.sampler, size, samples, drop_last=drop_last, seed=seed, seed_all=seed_all)
+        size = batch_sampler.batch_size
+        drop_last = batch_sampler.drop_last
+        order = SamplerOrder(
+            batch_sampler.sampler, size, samples, drop_last=drop_last, seed=seed, seed_all=seed_all
+        )
         return order, size
-    order = SamplerOrder(batch_sampler, None, samples, drop_last=False, seed=seed, seed_all=seed_all)
+    order = SamplerOrder(
+        batch_sampler, None, samples, drop_last=False, seed=seed, seed_all=seed_all
+    )
     return order, max(map(len, order.draw(0).batches))
 
 
 def _set_epoch(sampler: Any, epoch: int) -> Any:
-    for one in (sampler, getattr(sampler, "sampler", None), getattr(sampler, "batch_sampler", None)):
+    for one in (
+        sampler,
+        getattr(sampler, "sampler", None),
+        getattr(sampler, "batch_sampler", None),
+    ):
         if callable(getattr(one, "set_epoch", None)):
             one.set_epoch(epoch)  # type: ignore[union-attr]
     return sampler
 
 
 def _find_distributed(sampler: Any) -> Any:
-    return next((one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None)
+    return next(
+        (one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None
+    )
 
 
 def _has_length(sampler: Any) -> bool:
@@ -252,26 +307,38 @@ def _summarize_order(batches: list[Batch]) -> EpochOrder:
         ids = np.array(flat)
         if ids.ndim == 1 and ids.dtype.kind in "iu":
             ids = ids.astype(np.int64)
-            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))  # `np.unique` is much slower.
-            return EpochOrder(batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct)
+            # `np.unique` is much slower.
+            distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))
+            return EpochOrder(
+                batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct
+            )
     digest = content_digest.digest(flat)
     try:
         distinct = len(set(flat))
     except TypeError:
         distinct = -1
-    return EpochOrder(batches, xxhash.xxh3_64_intdigest(sizes, seed=digest) or 1, len(flat), distinct)
+    return EpochOrder(
+        batches, xxhash.xxh3_64_intdigest(sizes, seed=digest) or 1, len(flat), distinct
+    )
 
 
 def _copy(sampler: Any) -> Any:
-    """Copy a sampler so that iterating over it leaves the original unchanged. The copy shares the dataset."""
+    """Copy a sampler so that iterating over it leaves the original unchanged.
+
+    The copy shares the dataset.
+    """
     if type(sampler) is DistributedSampler:  # It holds only numbers and the dataset.
         return copy.copy(sampler)
     memo: dict[int, Any] = {}
-    todo, looked = [sampler], 0
+    todo = [sampler]
+    looked = 0
     while todo and looked < 16:  # Samplers can be nested, and each of them may hold a dataset.
-        one, looked = todo.pop(), looked + 1
+        one = todo.pop()
+        looked = looked + 1
         for value in vars(one).values() if hasattr(one, "__dict__") else ():
-            if isinstance(value, torch.utils.data.Sampler) or callable(getattr(value, "set_epoch", None)):
+            if isinstance(value, torch.utils.data.Sampler) or callable(
+                getattr(value, "set_epoch", None)
+            ):
                 todo.append(value)
             elif callable(getattr(value, "__getitem__", None)) and not isinstance(
                 value, (list, dict, tuple, np.ndarray, torch.Tensor)
@@ -292,7 +359,9 @@ class LoaderBatches(Batches):
         order: The sample order if a custom sampler determines it, and None otherwise.
     """
 
-    def __init__(self, loader: DataLoader[Any], schedule: SampleSchedule, order: SamplerOrder | None) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], schedule: SampleSchedule, order: SamplerOrder | None
+    ) -> None:
         collate = custom_collate(loader)
         super().__init__(loader.dataset, schedule, collate)
         self.order = order
@@ -300,7 +369,10 @@ class LoaderBatches(Batches):
         self._named: tuple[EpochOrder | None, tuple[int, int], tuple[int, ...]] = None, (-1, -1), ()
         whole = loader.batch_sampler is None
         self._load = LoaderFetch(
-            loader, _Fetch(loader.dataset, loader.collate_fn, collate, whole), self._wanted, self._ahead
+            loader,
+            _Fetch(loader.dataset, loader.collate_fn, collate, whole),
+            self._wanted,
+            self._ahead,
         )
 
     def close(self) -> None:
@@ -314,17 +386,22 @@ class LoaderBatches(Batches):
         return sum(map(len, self._drawn(step).batches[slice(*self.schedule.span(step))]))
 
     def drawn(self, step: int, /) -> EpochOrder | None:
-        """Return the sample order of the step's epoch, if a sampler has already produced it. Thread-safe."""
+        """Return the sample order of the step's epoch, if a sampler has already produced it.
+
+        Thread-safe.
+        """
         return None if self.order is None else self.order.known(self.schedule.epoch_of(step))
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
         """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
 
-        If the sampler yields keys that are not integers, their positions in the epoch are returned instead.
+        If the sampler yields keys that are not integers, their positions in the epoch are returned
+        instead.
         """
         if self.order is None:
             return super().samples(step, slot)
-        drawn, known = self.drawn(step), self._named
+        drawn = self.drawn(step)
+        known = self._named
         if known[0] is not drawn or known[1] != (step, slot):
             known = self._named = drawn, (step, slot), self._names(drawn, step, slot)
         return known[2]
@@ -360,12 +437,15 @@ class LoaderBatches(Batches):
         seed = slot_seed(self.schedule.seed, step, slot)
         if self.order is None:
             return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
-        return BatchRequest(key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot])
+        return BatchRequest(
+            key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot]
+        )
 
     def _ahead(self, key: Key) -> Iterator[Key]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
 
-        Prefetching stops at the end of the epoch, because a script may change its dataset between epochs.
+        Prefetching stops at the end of the epoch, because a script may change its dataset between
+        epochs.
         """
         epoch, now, _ = key
         for step in range(now, min(now + AHEAD, (epoch + 1) * self.schedule.steps_per_epoch)):
@@ -376,7 +456,8 @@ class _Fetch:
     """Loads one micro-batch with its own random seed, in the training process or in a data loader process."""
 
     def __init__(self, dataset: Any, convert: Any, collate: Any, whole: bool) -> None:
-        self._dataset, self._convert = dataset, convert
+        self._dataset = dataset
+        self._convert = convert
         self._fetch = None if whole else Fetch(dataset, collate)
         self._own = ReachableGenerators(dataset=dataset, collate=convert)
         self._fetched = False
@@ -408,21 +489,31 @@ def batches_of_loader(
     generator = loader.generator or getattr(loader.sampler, "generator", None)
     if not seed and isinstance(generator, torch.Generator):
         seed = generator.initial_seed() & 0x7FFFFFFFFFFFFFFF
-    stock = type(loader.batch_sampler) is BatchSampler and loader.batch_sampler.sampler is loader.sampler
-    size, sampler = loader.batch_size, loader.sampler
+    stock = (
+        type(loader.batch_sampler) is BatchSampler
+        and loader.batch_sampler.sampler is loader.sampler
+    )
+    size = loader.batch_size
+    sampler = loader.sampler
     # This order can be computed without storing a list of indices.
     if stock and size is not None and _is_permutation(sampler, samples):
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
-        schedule = SampleSchedule(samples, size, slots, epochs, seed, order=order, left_out=left_out)
+        schedule = SampleSchedule(
+            samples, size, slots, epochs, seed, order=order, left_out=left_out
+        )
         return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), None)
-    drawn, size = _sampler_order(loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all)
+    drawn, size = _sampler_order(
+        loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all
+    )
     if drawn.endless and steps is None:
         raise UsageError(
             f"{type(sampler).__name__} is infinite",
             hint="specify the length of the run: ring.steps(loader, steps=…)",
         )
-    schedule = SampleSchedule(samples, size, slots, epochs, seed, order="drawn", batches=drawn.count)
+    schedule = SampleSchedule(
+        samples, size, slots, epochs, seed, order="drawn", batches=drawn.count
+    )
     return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), drawn)
 
 
@@ -433,4 +524,8 @@ def custom_collate(loader: DataLoader[Any]) -> Collate | None:
 
 def _is_permutation(sampler: Any, samples: int) -> bool:
     kinds = (SequentialSampler, RandomSampler)
-    return type(sampler) in kinds and len(sampler) == samples and not getattr(sampler, "replacement", False)
+    return (
+        type(sampler) in kinds
+        and len(sampler) == samples
+        and not getattr(sampler, "replacement", False)
+    )

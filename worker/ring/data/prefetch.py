@@ -1,8 +1,9 @@
 """Prefetches the micro-batches that this worker is expected to compute, using a ``DataLoader``'s worker processes.
 
-An internal ``DataLoader`` loads the micro-batches that are assigned to this worker. If the assignment changes,
-micro-batches that are no longer needed are discarded, and the newly assigned ones are loaded next. Each micro-batch has
-its own random seed, so its content does not depend on the process that loads it or on the loading order.
+An internal ``DataLoader`` loads the micro-batches that are assigned to this worker. If the
+assignment changes, micro-batches that are no longer needed are discarded, and the newly assigned
+ones are loaded next. Each micro-batch has its own random seed, so its content does not depend on
+the process that loads it or on the loading order.
 """
 
 from __future__ import annotations
@@ -37,16 +38,32 @@ _log = log.get("loader")
 AHEAD = 64
 """Maximum number of steps for which micro-batches are prefetched."""
 _WARN_AFTER_CHANGES = 5
-_BY_VALUE = 32 << 10  # Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
+# Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
+_BY_VALUE = 32 << 10
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 500
 _SMALL = 1 << 16
-"""Maximum size in bytes of an array that is hashed. In-place changes to larger arrays are not detected."""
+"""Maximum size in bytes of an array that is hashed.
+
+In-place changes to larger arrays are not detected.
+"""
 _PLAIN = (type(None), bool, int, float, complex, str, bytes)
-# Through a function or a method, the walk would reach objects that change in every step, such as the model.
-_OPAQUE = (*_PLAIN, torch.Tensor, np.ndarray, ModuleType, type, FunctionType, MethodType, functools.partial)
+# Through a function or a method, the walk would reach objects that change in every step, such as
+# the model.
+_OPAQUE = (
+    *_PLAIN,
+    torch.Tensor,
+    np.ndarray,
+    ModuleType,
+    type,
+    FunctionType,
+    MethodType,
+    functools.partial,
+)
 _original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
-"""The original ``DataLoader.__iter__``, without the wrapper that observes the script's own loaders."""
+"""The original ``DataLoader.__iter__``, without the wrapper that observes the script's own
+loaders.
+"""
 Key = tuple[int, int, int]
 """Identifies a micro-batch as (epoch, step, slot)."""
 _NOTHING = (-1, -1, -1)
@@ -70,8 +87,8 @@ class LoaderFetch:
         fetch: Loads the micro-batch for a request.
         wanted: Builds the request for a key.
         ahead: Yields the keys that this worker is expected to need after a given key.
-        home: Returns the index of the loader process that must fetch a key, modulo the number of processes. By default,
-            any process may fetch it.
+        home: Returns the index of the loader process that must fetch a key, modulo the number of
+            processes. By default, any process may fetch it.
     """
 
     def __init__(
@@ -82,7 +99,10 @@ class LoaderFetch:
         ahead: Callable[[Key], Iterable[Key]],
         home: Callable[[Key], int] | None = None,
     ) -> None:
-        self._fetch, self._wanted, self._ahead, self._home = fetch, wanted, ahead, home
+        self._fetch = fetch
+        self._wanted = wanted
+        self._ahead = ahead
+        self._home = home
         self._sent = 0
         self._roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
         self._renews = loader.num_workers > 0 and not loader.persistent_workers
@@ -102,7 +122,9 @@ class LoaderFetch:
                 "persistent_workers": True,
                 "timeout": loader.timeout,
                 # For a stream, `worker_init_fn` is called separately for each partition.
-                "worker_init_fn": ProcessInit(os.getpid(), loader, None if home is not None else loader.worker_init_fn),
+                "worker_init_fn": ProcessInit(
+                    os.getpid(), loader, None if home is not None else loader.worker_init_fn
+                ),
                 "multiprocessing_context": _start_method(loader),
             }
         self._loader = DataLoader(
@@ -111,7 +133,8 @@ class LoaderFetch:
             sampler=_Requests(self),
             collate_fn=_identity,
             pin_memory=loader.pin_memory and torch.accelerator.is_available(),
-            generator=torch.Generator().manual_seed(0),  # Leave the script's generator and the global one unchanged.
+            # Leave the script's generator and the global one unchanged.
+            generator=torch.Generator().manual_seed(0),
             **processes,
         )
 
@@ -121,7 +144,9 @@ class LoaderFetch:
             return self._fetch(self._wanted(key))  # A DataLoader would only add overhead here.
         self._restart_if_changed(key[0])
         self._at = key
-        self._prefetched = {k: v for k, v in self._prefetched.items() if k[0] == key[0] and k[1] >= key[1]}
+        self._prefetched = {
+            k: v for k, v in self._prefetched.items() if k[0] == key[0] and k[1] >= key[1]
+        }
         while key not in self._prefetched:
             if key not in self._requested and key not in self._urgent:
                 self._urgent.append(key)
@@ -150,7 +175,8 @@ class LoaderFetch:
 
     def close(self) -> None:
         """Stop the loader processes and discard the prefetched batches."""
-        iterator, self._iterator = self._iterator, None
+        iterator = self._iterator
+        self._iterator = None
         torch_internals.stop_loader_processes(self._loader, iterator)
         self._urgent.clear()
         self._requested.clear()
@@ -165,11 +191,13 @@ class LoaderFetch:
             self._changes += 1
             if self._changes == _WARN_AFTER_CHANGES:
                 _log.warning(
-                    "the script changes its dataset frequently, and each change restarts the data loader processes"
+                    "the script changes its dataset frequently, and each change restarts the "
+                    "data loader processes"
                 )
         if now != self._marks or (self._renews and epoch != self._epoch):
             self.close()
-        self._marks, self._epoch = now, epoch
+        self._marks = now
+        self._epoch = epoch
 
     def next_wanted(self) -> BatchRequest:
         """Return the next micro-batch request to send to a data loader process.
@@ -179,7 +207,8 @@ class LoaderFetch:
         """
         processes = self._loader.num_workers
         # The DataLoader distributes requests to its processes round-robin.
-        turn, self._sent = self._sent, self._sent + 1
+        turn = self._sent
+        self._sent = self._sent + 1
         ahead = (key for key in self._ahead(self._at) if processes)
         others = False
         for key in itertools.chain(self._urgent, ahead):
@@ -198,13 +227,21 @@ class LoaderFetch:
 def _start_method(loader: DataLoader[Any]) -> Any:
     """Return the start method that the script has chosen for loader processes, or else ``fork`` in any Python version.
 
-    Only forked processes run the worker's copy of the source code, and survive a SIGTERM to all processes of a node.
+    Only forked processes run the worker's copy of the source code, and survive a SIGTERM to all
+    processes of a node.
     """
-    return loader.multiprocessing_context or multiprocessing.get_start_method(allow_none=True) or "fork"
+    return (
+        loader.multiprocessing_context
+        or multiprocessing.get_start_method(allow_none=True)
+        or "fork"
+    )
 
 
 class _Requests:
-    """The sampler of the prefetching loader. It can yield more requests after it has raised ``StopIteration``."""
+    """The sampler of the prefetching loader.
+
+    It can yield more requests after it has raised ``StopIteration``.
+    """
 
     def __init__(self, fetch: LoaderFetch) -> None:
         self._fetch = fetch
@@ -234,26 +271,35 @@ class _MicroBatchDataset(Dataset[Any]):
         except Exception:
             if info is None:
                 raise
-            return wanted.key, torch_internals.exception_wrapper()(where=f"in loader process {info.id}")
+            return wanted.key, torch_internals.exception_wrapper()(
+                where=f"in loader process {info.id}"
+            )
         return wanted.key, found.batch, found.size, found.size_warning, found.about
 
 
 class ProcessInit:
     """The ``worker_init_fn`` of the data loader processes that prefetch micro-batches.
 
-    It makes each process exit with the worker, and sets ``get_worker_info().dataset`` to the script's dataset.
+    It makes each process exit with the worker, and sets ``get_worker_info().dataset`` to the
+    script's dataset.
     """
 
-    def __init__(self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None) -> None:
-        self._worker, self._dataset, self._own = worker, loader.dataset, own
+    def __init__(
+        self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None
+    ) -> None:
+        self._worker = worker
+        self._dataset = loader.dataset
+        self._own = own
 
     def __call__(self, number: int) -> None:
         """Initialize a data loader process, and then call the script's own ``worker_init_fn``, if any."""
         if os.getppid() == self._worker:
             die_with_parent(self._worker)
-            # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches until it has left.
+            # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches
+            # until it has left.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        else:  # The parent is a forkserver, which keeps running as long as any of its children does.
+        else:
+            # The parent is a forkserver, which keeps running as long as any of its children does.
             threading.Thread(target=_exit_with_worker, name="exit-with-worker", daemon=True).start()
         info = get_worker_info()
         if info is not None:
@@ -303,10 +349,13 @@ class _ByIdentity:
 def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
     """Return a summary of the objects reachable from ``roots`` that changes when one of them is modified.
 
-    Numbers and strings are recorded by value, tensors by version counter, and other objects by identity.
+    Numbers and strings are recorded by value, tensors by version counter, and other objects by
+    identity.
     """
     found: list[object] = []
-    for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not isinstance(one, _OPAQUE), _MAX_OBJECTS):
+    for _, _, value in walk(
+        roots, _MAX_DEPTH, lambda one: not isinstance(one, _OPAQUE), _MAX_OBJECTS
+    ):
         if isinstance(value, _PLAIN):
             found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
             continue
@@ -315,7 +364,11 @@ def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
             case torch.Tensor():
                 found.append(torch_internals.tensor_version(value))
             case np.ndarray():
-                found.append(value.size if value.nbytes > _SMALL else xxhash.xxh3_64_intdigest(value.tobytes()))
+                found.append(
+                    value.size
+                    if value.nbytes > _SMALL
+                    else xxhash.xxh3_64_intdigest(value.tobytes())
+                )
             case dict() | list() | tuple() | set():
                 found.append(len(value))
     return tuple(found)

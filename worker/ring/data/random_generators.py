@@ -1,8 +1,9 @@
 """Seeds random number generators, so that results do not depend on which worker computes a micro-batch.
 
-The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is reseeded only if it is
-referenced by the dataset, the sampler or the collate function, is an attribute of a tracked module, or is an item of
-the ``State``. Redundant computation detects a generator that affects the gradients and is not reseeded.
+The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is
+reseeded only if it is referenced by the dataset, the sampler or the collate function, is an
+attribute of a tracked module, or is an item of the ``State``. Redundant computation detects a
+generator that affects the gradients and is not reseeded.
 """
 
 from __future__ import annotations
@@ -51,13 +52,16 @@ class ReachableGenerators:
 
 
 def find_declared(
-    generators: Mapping[str, Any], modules: Mapping[str, torch.nn.Module], stateful: Mapping[str, Any]
+    generators: Mapping[str, Any],
+    modules: Mapping[str, torch.nn.Module],
+    stateful: Mapping[str, Any],
 ) -> list[tuple[str, Any]]:
     """Return the generators that a script has declared in its ``State``, each with the key for its seed.
 
     Args:
         generators: The generators that were tracked directly, by name.
-        modules: The tracked modules and all their submodules, by name. Their attributes are included.
+        modules: The tracked modules and all their submodules, by name. Their attributes are
+            included.
         stateful: The other tracked objects. They save their own generators, so those are excluded.
     """
     saved = {id(generator) for generator in find(stateful)}
@@ -68,7 +72,10 @@ def find_declared(
         if is_seedable(value) and id(value) not in saved
     }
     # The seeds depend on the format of the key, so it must not change.
-    return [(f"script's {name} ({kind_of(value)})", value) for name, value in {**attributes, **generators}.items()]
+    return [
+        (f"script's {name} ({kind_of(value)})", value)
+        for name, value in {**attributes, **generators}.items()
+    ]
 
 
 def seed_each(generators: Iterable[tuple[str, Any]], seed: int) -> None:
@@ -79,7 +86,11 @@ def seed_each(generators: Iterable[tuple[str, Any]], seed: int) -> None:
 
 def find(roots: Mapping[str, Any]) -> list[Any]:
     """Return the random number generators that are nested at most four levels deep in the objects in ``roots``."""
-    return [value for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not kind_of(one)) if is_seedable(value)]
+    return [
+        value
+        for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not kind_of(one))
+        if is_seedable(value)
+    ]
 
 
 def kind_of(value: Any) -> str:

@@ -1,11 +1,11 @@
 """Builds micro-batches from an iterable dataset, which is split into one partition per micro-batch of a step.
 
-A dataset that calls ``get_worker_info()`` is split in the same way as among ``DataLoader`` worker processes. A Hugging
-Face dataset is split with ``split_dataset_by_node``. Any other dataset is read in full by every worker, which discards
-the samples of other workers.
+A dataset that calls ``get_worker_info()`` is split in the same way as among ``DataLoader`` worker
+processes. A Hugging Face dataset is split with ``split_dataset_by_node``. Any other dataset is read
+in full by every worker, which discards the samples of other workers.
 
-The random seed for each sample depends only on the sample's position, so the result does not depend on which worker
-read the preceding samples.
+The random seed for each sample depends only on the sample's position, so the result does not depend
+on which worker read the preceding samples.
 """
 
 from __future__ import annotations
@@ -49,7 +49,9 @@ If the state is larger, a worker that takes over a dataset partition rereads it 
 _KEPT_STEPS = 4
 """Number of past steps whose samples stay buffered in case a micro-batch has to be recomputed."""
 Opened = tuple[Iterator[Any], Callable[[], Any] | None]
-"""An iterator over dataset samples, and the function that returns its ``state_dict()``, if it has one."""
+"""An iterator over dataset samples, and the function that returns its ``state_dict()``, if it has
+one.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,8 +79,11 @@ class PartitionReader:
         seed: Callable[[int], None],
         marked: Callable[[int], bool] = lambda _place: False,
     ) -> None:
-        self._opens, self._seed, self._marked = opens, seed, marked
-        self.length: int | None = None  # Number of samples in the partition; None until its end has been reached.
+        self._opens = opens
+        self._seed = seed
+        self._marked = marked
+        # Number of samples in the partition; None until its end has been reached.
+        self.length: int | None = None
         self._states: dict[int, Any] = {}
         self._resume_differs = False
         self._iterator: Iterator[Any] | None = None
@@ -86,14 +91,18 @@ class PartitionReader:
         self._next = 0
         self._held: collections.deque[tuple[int, Any]] = collections.deque()
 
-    def samples(self, begin: int, end: int, mark: ResumePoint | None = None, *, kept: int | None = None) -> list[Any]:
+    def samples(
+        self, begin: int, end: int, mark: ResumePoint | None = None, *, kept: int | None = None
+    ) -> list[Any]:
         """Return the samples at positions ``[begin, end)`` of this dataset partition, or fewer if it ends earlier.
 
         Args:
             begin: The first position.
             end: The position after the last one.
-            mark: The nearest saved position from which the partition can be reopened, if that is necessary.
-            kept: Samples from this position on stay buffered for later requests. Defaults to ``begin``.
+            mark: The nearest saved position from which the partition can be reopened, if that is
+                necessary.
+            kept: Samples from this position on stay buffered for later requests. Defaults to
+                ``begin``.
         """
         kept = begin if kept is None else kept
         first = self._held[0][0] if self._held else self._next
@@ -113,14 +122,16 @@ class PartitionReader:
         state = self._states.get(place)
         if state is None or self._resume_differs:
             return None
-        digest = content_digest.digest([sample for at, sample in self._held if place <= at < place + samples])
+        digest = content_digest.digest(
+            [sample for at, sample in self._held if place <= at < place + samples]
+        )
         return ResumePoint(place, state, samples, digest) if digest else None
 
     def _open(self, begin: int, mark: ResumePoint | None) -> None:
         """Reopen the dataset partition at the saved position ``mark``, or from the start as a fallback.
 
-        The fallback is used if the dataset yields different samples after resuming, for example because it loses the
-        contents of its shuffle buffer.
+        The fallback is used if the dataset yields different samples after resuming, for example
+        because it loses the contents of its shuffle buffer.
         """
         if mark is not None and mark.place <= begin and not self._resume_differs:
             self._go_to(mark.place, mark.state)
@@ -134,7 +145,8 @@ class PartitionReader:
     def _go_to(self, place: int, state: Any) -> None:
         self._held.clear()
         self._states.clear()
-        self.length, self._next = None, place
+        self.length = None
+        self._next = place
         self._seed(place)
         self._iterator, self._get_state = self._opens(state)
 
@@ -161,7 +173,10 @@ class WorkerInfoProbe:
     rng = None
 
     def __init__(self, part: int, parts: int, seed: int, dataset: Any) -> None:
-        self.part, self.parts, self.seed, self.dataset = part, parts, seed, dataset
+        self.part = part
+        self.parts = parts
+        self.seed = seed
+        self.dataset = dataset
         self.read_num_workers = False
 
     @property
@@ -195,10 +210,17 @@ class Partitioner:
         root: int = 0,
         prepare: Callable[[int], None] | None = None,
     ) -> None:
-        self.dataset, self._seed, self._root, self._prepare = dataset, seed, root, prepare
+        self.dataset = dataset
+        self._seed = seed
+        self._root = root
+        self._prepare = prepare
         self.parts = parts  # The requested number, or 1 if the dataset cannot be split.
         self._by_node = _by_node(dataset)
-        if self._by_node is None and (parts > 1 or prepare is not None) and not self._splits_itself():
+        if (
+            self._by_node is None
+            and (parts > 1 or prepare is not None)
+            and not self._splits_itself()
+        ):
             self.parts = 1
 
     def open(self, part: int, epoch: int, state: Any = None) -> Opened:
@@ -214,11 +236,12 @@ class Partitioner:
             UsageError: If ``worker_init_fn`` splits the dataset without reading ``num_workers``.
         """
         first, second = (self._probe(part, max(2, self.parts)) for part in (0, 1))
-        (one, read_num_workers), (other, _) = first, second
+        (one, read_num_workers) = first
+        (other, _) = second
         if self._prepare is not None and not read_num_workers and one and other and one != other:
             raise UnsupportedInRingMode(
-                "worker_init_fn splits the dataset without reading the number of loader workers, so some samples "
-                "would be skipped",
+                "worker_init_fn splits the dataset without reading the number of loader workers, "
+                "so some samples would be skipped",
                 hint="use torch.utils.data.get_worker_info().num_workers in worker_init_fn",
             )
         if self.parts == 1 or not read_num_workers or not one or one == other:
@@ -228,7 +251,8 @@ class Partitioner:
     def _probe(self, part: int, parts: int) -> tuple[int, bool]:
         """Read the first samples of a dataset partition, to find out whether the dataset shards itself.
 
-        Returns their digest (0 if the partition is empty), and whether the dataset read ``num_workers``.
+        Returns their digest (0 if the partition is empty), and whether the dataset read
+        ``num_workers``.
         """
         info = WorkerInfoProbe(part, parts, 0, self.dataset)
         self._seed(0)
@@ -295,8 +319,10 @@ class BatchPosition:
     into: int  # Number of steps since the start of the epoch.
     slot: int
     last: bool  # Whether this is the last epoch of the run.
-    state: tuple[int, bytes] | None = None  # The latest known state of the partition, as stored in `Position`.
-    guessed: bool = False  # Whether the position was inferred from the step number, and may be past the end.
+    # The latest known state of the partition, as stored in `Position`.
+    state: tuple[int, bytes] | None = None
+    # Whether the position was inferred from the step number, and may be past the end.
+    guessed: bool = False
 
 
 class StreamReader:
@@ -311,9 +337,19 @@ class StreamReader:
     """
 
     def __init__(
-        self, split: Partitioner, cut: StreamLayout, collate: Collate | None, *, whole: bool, seed: int
+        self,
+        split: Partitioner,
+        cut: StreamLayout,
+        collate: Collate | None,
+        *,
+        whole: bool,
+        seed: int,
     ) -> None:
-        self._split, self._cut, self._collate, self._whole, self._root = split, cut, collate, whole, seed
+        self._split = split
+        self._cut = cut
+        self._collate = collate
+        self._whole = whole
+        self._root = seed
         self._collated = Fetch(None, collate)
         self._generators = ReachableGenerators(dataset=split.dataset, collate=collate)
         self._parts: dict[tuple[int, int], PartitionReader] = {}
@@ -325,7 +361,8 @@ class StreamReader:
     def __call__(self, wanted: BatchRequest) -> Fetched:
         """Read the requested micro-batch from the iterable dataset.
 
-        The result's ``about`` field holds the range of samples and the position report for the other workers.
+        The result's ``about`` field holds the range of samples and the position report for the
+        other workers.
         """
         place: BatchPosition = wanted.items
         items, about = self._items(place)
@@ -336,18 +373,25 @@ class StreamReader:
             # Copy them: the script may modify samples that are needed again.
             items = torch_internals.tree_map(_clone, items)
         if self._whole:
-            return Fetched(items[0] if self._collate is None else self._collate(items[0]), 1, about=about)
+            return Fetched(
+                items[0] if self._collate is None else self._collate(items[0]), 1, about=about
+            )
         return msgspec.structs.replace(self._collated.collated(items), about=about)
 
     def _items(self, place: BatchPosition) -> tuple[list[Any], tuple[int, int, LaneNote | None]]:
-        cut, into, slot = self._cut, place.into, place.slot
+        cut = self._cut
+        into = place.into
+        slot = place.slot
         lane = cut.lane(slot)
         key = place.epoch, lane
         if key not in self._parts:
-            self._parts = {known: part for known, part in self._parts.items() if known[0] >= place.epoch - 1}
+            self._parts = {
+                known: part for known, part in self._parts.items() if known[0] >= place.epoch - 1
+            }
             self._parts[key] = self._open(*key)
         part = self._parts[key]
-        begin, following = cut.begin(into, slot), cut.begin(into + 1, slot)
+        begin = cut.begin(into, slot)
+        following = cut.begin(into + 1, slot)
         ahead = max(2, cut.size if cut.drop_last else 0)
         kept = cut.begin(max(0, into - _KEPT_STEPS), 0)
         held = part.samples(begin, following + ahead, self._mark(place), kept=kept)
@@ -355,13 +399,17 @@ class StreamReader:
         if place.guessed and first == end:
             raise UsageError(
                 f"cannot resume at step {into}, because the stream ends before that step",
-                hint="the state that the script loaded does not include the position in the stream. Resume from a "
-                "reknit checkpoint, or start counting steps from 0",
+                hint=(
+                    "the state that the script loaded does not include the position in the "
+                    "stream. Resume from a reknit checkpoint, or start counting steps from 0"
+                ),
             )
         left, right = cut.samples(following, part.length)
         note = LaneNote(end - first, left == right, place.last)
         if into and cut.marked(lane, begin):
-            note = dataclasses.replace(note, state=_pack_resume_point(part.mark(begin, end - first)))
+            note = dataclasses.replace(
+                note, state=_pack_resume_point(part.mark(begin, end - first))
+            )
         plain = note.size == cut.size and not note.ended and not note.state
         return held[first - begin : end - begin], (first, end, None if plain else note)
 
@@ -373,9 +421,13 @@ class StreamReader:
 
     def _open(self, epoch: int, lane: int) -> PartitionReader:
         def seed(place: int) -> None:
-            self._seed(xxhash.xxh3_64_intdigest(f"lane/{self._root}/{epoch}/{lane}/{place}".encode()) >> 1)
+            self._seed(
+                xxhash.xxh3_64_intdigest(f"lane/{self._root}/{epoch}/{lane}/{place}".encode()) >> 1
+            )
 
-        return PartitionReader(partial(self._split.open, lane, epoch), seed, partial(self._cut.marked, lane))
+        return PartitionReader(
+            partial(self._split.open, lane, epoch), seed, partial(self._cut.marked, lane)
+        )
 
     def _seed(self, seed: int) -> None:
         seed_all(seed)
@@ -389,7 +441,10 @@ def _clone(value: Any) -> Any:
 
 
 def _pack_resume_point(mark: ResumePoint | None) -> bytes:
-    """Serialize a saved dataset position for other workers. Returns ``b""`` if it is None, too large or unsupported."""
+    """Serialize a saved dataset position for other workers.
+
+    Returns ``b""`` if it is None, too large or unsupported.
+    """
     if mark is None:
         return b""
     try:
@@ -429,9 +484,14 @@ class StreamBatches(Batches):
         self._guessed = 0
         first = reader.first()
         if not any(first):
-            raise UsageError("the iterable dataset passed to ring.steps is empty", hint="check its path and filters")
+            raise UsageError(
+                "the iterable dataset passed to ring.steps is empty",
+                hint="check its path and filters",
+            )
         self.first_order = content_digest.digest(first)
-        self._load = LoaderFetch(loader, reader, self._wanted, self._ahead, home=lambda key: cut.lane(key[2]))
+        self._load = LoaderFetch(
+            loader, reader, self._wanted, self._ahead, home=lambda key: cut.lane(key[2])
+        )
 
     def close(self) -> None:
         """Stop the loader's worker processes."""
@@ -468,7 +528,10 @@ class StreamBatches(Batches):
         return msgpack_codec.plain(self._position)
 
     def restore(self, position: Any, step: int) -> None:
-        """Restore the dataset position that `export` saved. If it is None, assume ``step`` is in the first epoch."""
+        """Restore the dataset position that `export` saved.
+
+        If it is None, assume ``step`` is in the first epoch.
+        """
         self._guessed = step if position is None else 0
         self._position = Position() if position is None else msgpack_codec.typed(position, Position)
         self._before = self._position
@@ -492,12 +555,19 @@ class StreamBatches(Batches):
 
     def needs_long_seek(self, step: int, slot: int, /) -> bool:
         """Return whether reading a micro-batch requires skipping many samples of the iterable dataset."""
-        place, lane = self._wanted((0, step, slot)).items, self._cut.lane(slot)
-        known = max(place.state[0] if place.state is not None else 0, self._reached.get((place.epoch, lane), 0))
+        place = self._wanted((0, step, slot)).items
+        lane = self._cut.lane(slot)
+        known = max(
+            place.state[0] if place.state is not None else 0,
+            self._reached.get((place.epoch, lane), 0),
+        )
         return self._cut.begin(place.into, 0) - self._cut.begin(known, 0) > stream_position.CHEAP
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return IDs for the samples of a micro-batch, derived from their positions in the dataset. Thread-safe."""
+        """Return IDs for the samples of a micro-batch, derived from their positions in the dataset.
+
+        Thread-safe.
+        """
         first, end, _ = self._read.get((step, slot), (0, 0, None))
         return tuple(place * self._cut.lanes + self._cut.lane(slot) for place in range(first, end))
 
@@ -509,7 +579,9 @@ class StreamBatches(Batches):
         """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
         self._last_fetch = self._load((self._at(step).epoch, step, slot))
         position = self._at(step)
-        self._reached = {key: into for key, into in self._reached.items() if key[0] == position.epoch}
+        self._reached = {
+            key: into for key, into in self._reached.items() if key[0] == position.epoch
+        }
         self._reached[position.epoch, self._cut.lane(slot)] = step - position.first
         self._read = {key: value for key, value in self._read.items() if key[0] >= step - 1}
         self._read[step, slot] = self._last_fetch.about
@@ -522,14 +594,20 @@ class StreamBatches(Batches):
         last = self.schedule.endless and position.epoch + 1 >= self.schedule.epochs
         state = position.states.get(self._cut.lane(slot))
         place = BatchPosition(
-            position.epoch, step - position.first, slot, last, state, guessed=0 < step == self._guessed
+            position.epoch,
+            step - position.first,
+            slot,
+            last,
+            state,
+            guessed=0 < step == self._guessed,
         )
         return BatchRequest(key, slot_seed(self.schedule.seed, step, slot), place)
 
     def _ahead(self, key: Key) -> Iterator[Key]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
 
-        The end of the epoch is not known in advance, so micro-batches beyond it are discarded later.
+        The end of the epoch is not known in advance, so micro-batches beyond it are discarded
+        later.
         """
         epoch, now, _ = key
         if epoch == self._position.epoch:
@@ -552,7 +630,8 @@ def batches_of_stream(
     Args:
         loader: The loader of the dataset. Of its batching options, only ``drop_last`` is used.
         size: The micro-batch size, or None if each item is already a batch.
-        slots: The number of micro-batches in a step, which is also the number of dataset partitions.
+        slots: The number of micro-batches in a step, which is also the number of dataset
+            partitions.
         epochs: The number of passes over the dataset, unless ``steps`` is given.
         seed: The seed from which the seeds of the samples are derived.
         collate: Converts a list of samples to a batch.
@@ -564,12 +643,17 @@ def batches_of_stream(
     dataset: Any = loader.dataset
     if iter(dataset) is dataset:
         raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} can be iterated only once, but each worker must read its own partition",
+            f"{type(dataset).__name__} can be iterated only once, but each worker must read its "
+            "own partition",
             hint="pass ring.steps an object whose __iter__ starts from the beginning, such as a "
             "torch.utils.data.IterableDataset",
         )
     schedule = SampleSchedule.of_stream(size or 1, slots, epochs, seed, steps=steps)
-    split = Partitioner(dataset, slots, Batches(dataset, schedule, collate).seed, seed, loader.worker_init_fn)
-    cut = StreamLayout(slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None)
+    split = Partitioner(
+        dataset, slots, Batches(dataset, schedule, collate).seed, seed, loader.worker_init_fn
+    )
+    cut = StreamLayout(
+        slots, size or 1, split.parts, drop_last=loader.drop_last and size is not None
+    )
     reader = StreamReader(split, cut, collate, whole=size is None, seed=seed)
     return StreamBatches(loader, schedule, collate, reader=reader, cut=cut)

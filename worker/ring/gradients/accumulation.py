@@ -1,8 +1,9 @@
 """Gradient accumulation, in which an optimizer step consists of several *rounds*, each with one all-reduce.
 
-The ring protocol treats each round as an ordinary step, so accumulation does not affect the micro-batch assignment, the
-sample order or the sample ledger. The optimizer runs only after the last round. The gradients accumulated in earlier
-rounds are therefore part of the training state, and are saved and transferred like optimizer state.
+The ring protocol treats each round as an ordinary step, so accumulation does not affect the
+micro-batch assignment, the sample order or the sample ledger. The optimizer runs only after the
+last round. The gradients accumulated in earlier rounds are therefore part of the training state,
+and are saved and transferred like optimizer state.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from . import accumulation_schedule
 from .accumulation_schedule import GradientNoise, NoiseEstimate
 
 _NORM_CHUNK = 1 << 16
-"""The number of elements that are converted to fp64 at a time. Larger chunks miss the cache and are slower."""
+"""The number of elements that are converted to fp64 at a time.
+
+Larger chunks miss the cache and are slower.
+"""
 
 
 class GradientSum:
@@ -31,7 +35,8 @@ class GradientSum:
 
     Attributes:
         is_last_round: Whether the next round to be added completes its step.
-        squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is set.
+        squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is
+            set.
     """
 
     def __init__(self, *, measures_norm: bool = False) -> None:
@@ -48,9 +53,15 @@ class GradientSum:
         self._loss_stats: list[float] = []
 
     def add(
-        self, names: list[str], values: list[torch.Tensor], counts: list[float], loss_stats: list[float]
+        self,
+        names: list[str],
+        values: list[torch.Tensor],
+        counts: list[float],
+        loss_stats: list[float],
     ) -> tuple[list[torch.Tensor], list[float], list[float]]:
-        """Add the gradients of one accumulation round, and return the totals. A single round is not copied.
+        """Add the gradients of one accumulation round, and return the totals.
+
+        A single round is not copied.
 
         Args:
             names: The names of the trained parameters.
@@ -65,16 +76,23 @@ class GradientSum:
             if self.is_last_round:
                 return values, counts, loss_stats
             self._names, self._values = names, [value.clone() for value in values]
-            self._counts, self._loss_stats = counts, loss_stats
+            self._counts = counts
+            self._loss_stats = loss_stats
         elif names != self._names:
             raise UnsupportedInRingMode(
                 "the accumulation rounds of a step train different parameters: "
                 f"{', '.join(sorted({*names} ^ {*self._names}))[:200]}",
-                hint="freeze and unfreeze parameters after the loop over the micro-batches, not inside it",
+                hint=(
+                    "freeze and unfreeze parameters after the loop over the micro-batches, not "
+                    "inside it"
+                ),
             )
         else:
             # Sums that were loaded from a checkpoint or from a peer are in host memory.
-            self._values = [total.to(new.device).add_(new) for total, new in zip(self._values, values, strict=True)]
+            self._values = [
+                total.to(new.device).add_(new)
+                for total, new in zip(self._values, values, strict=True)
+            ]
             self._counts = [a + b for a, b in zip(self._counts, counts, strict=True)]
             self._loss_stats = [a + b for a, b in zip(self._loss_stats, loss_stats, strict=True)]
         return self._values, self._counts, self._loss_stats
@@ -104,7 +122,10 @@ def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
 
 
 SQUARED_NORM = "squared_gradient_of_a_slot"
-"""The name of the metric that holds the squared gradient norm of a micro-batch. The sample ledger stores it."""
+"""The name of the metric that holds the squared gradient norm of a micro-batch.
+
+The sample ledger stores it.
+"""
 LrRule: TypeAlias = Literal["linear", "sqrt"]
 _RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
 
@@ -125,17 +146,24 @@ class Accumulation:
     Args:
         slots: The number of slots per round.
         accumulate: The number of rounds per step. See :meth:`Ring.steps`.
-        lr_rule: How the learning rate scales with the number of rounds, or None to leave it unchanged.
+        lr_rule: How the learning rate scales with the number of rounds, or None to leave it
+            unchanged.
 
     Raises:
         UsageError: If an argument is invalid.
     """
 
     def __init__(
-        self, slots: int, accumulate: int | Mapping[int, int] | GradientNoise = 1, lr_rule: LrRule | None = None
+        self,
+        slots: int,
+        accumulate: int | Mapping[int, int] | GradientNoise = 1,
+        lr_rule: LrRule | None = None,
     ) -> None:
         if lr_rule is not None and lr_rule not in _RULES:
-            raise UsageError(f"unknown lr_rule {lr_rule!r}", hint=f"use one of {', '.join(_RULES)}, or omit lr_rule")
+            raise UsageError(
+                f"unknown lr_rule {lr_rule!r}",
+                hint=f"use one of {', '.join(_RULES)}, or omit lr_rule",
+            )
         if isinstance(accumulate, GradientNoise) and slots < 2:
             raise UsageError(
                 "GradientNoise compares the micro-batches of a step, but the step has only one",
@@ -153,7 +181,8 @@ class Accumulation:
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
         self._factor, self._rule = 1.0, _RULES.get(lr_rule or "")
-        # For each running call of `step()`, outermost first: the groups that it has scaled, with their unscaled rates.
+        # For each running call of `step()`, outermost first: the groups that it has scaled, with
+        # their unscaled rates.
         self._scaled: list[list[tuple[dict[str, Any], Any]]] = []
         self._hooks: list[RemovableHandle] = []
         self._clear()
@@ -182,7 +211,9 @@ class Accumulation:
 
     def add(self, decision: StepDecision, samples: int) -> None:
         """Add the metrics and the sample count of one gradient accumulation round to the step's totals."""
-        for (name, mean), weight in zip(decision.metrics.items(), decision.weights_of_metrics, strict=True):
+        for (name, mean), weight in zip(
+            decision.metrics.items(), decision.weights_of_metrics, strict=True
+        ):
             before, total_weight = self.metrics.get(name, (mean, 0.0))
             if total_weight and weight:
                 self.metrics[name] = (
@@ -192,7 +223,9 @@ class Accumulation:
             else:  # The mean of a single round is not recomputed, because that could round it.
                 self.metrics[name] = (before, total_weight) if total_weight else (mean, weight)
         if decision.nonfinite:
-            self.nonfinite += tuple((slot + self.rounds_done * self._slots, ids) for slot, ids in decision.nonfinite)
+            self.nonfinite += tuple(
+                (slot + self.rounds_done * self._slots, ids) for slot, ids in decision.nonfinite
+            )
         self.samples += samples
         self.rounds_done += 1
 
@@ -216,31 +249,47 @@ class Accumulation:
         return result
 
     def register_hooks(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
-        """Make the optimizers scale their learning rate during ``step()``. Schedulers see the unscaled rate.
+        """Make the optimizers scale their learning rate during ``step()``.
+
+        Schedulers see the unscaled rate.
 
         Raises:
             UsageError: If an optimizer has no numeric learning rate.
         """
         for optimizer in {id(one): one for one in optimizers}.values() if self._rule else ():
-            if any(not isinstance(group.get("lr"), float | int | torch.Tensor) for group in optimizer.param_groups):
+            if any(
+                not isinstance(group.get("lr"), float | int | torch.Tensor)
+                for group in optimizer.param_groups
+            ):
                 raise UsageError(
-                    f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its own learning rate",
+                    f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its "
+                    "own learning rate",
                     hint="omit lr_rule",
                 )
             self._hooks.append(optimizer.register_step_pre_hook(self._scale_learning_rates))
             self._hooks.append(optimizer.register_step_post_hook(self._restore_learning_rates))
 
-    def _scale_learning_rates(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: dict[str, Any]) -> None:
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # The first argument is the optimizer.
+    def _scale_learning_rates(
+        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: dict[str, Any]
+    ) -> None:
+        # The first argument is the optimizer.
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is not None:
             raise UsageError(
-                f"lr_rule cannot be used with {type(optimizer).__name__}.step(closure), because the batch size is "
-                "unknown until the closure has run",
-                hint="compute the gradient first and call step() without a closure, or omit lr_rule",
+                f"lr_rule cannot be used with {type(optimizer).__name__}.step(closure), because "
+                "the batch size is unknown until the closure has run",
+                hint=(
+                    "compute the gradient first and call step() without a closure, or omit lr_rule"
+                ),
             )
-        # Calls are nested if an optimizer calls its base class, or shares its groups with an optimizer inside it.
+        # Calls are nested if an optimizer calls its base class, or shares its groups with an
+        # optimizer inside it.
         scaled = {id(group) for call in self._scaled for group, _ in call}
-        groups = [group for group in optimizer.param_groups if id(group) not in scaled and self._factor != 1.0]
+        groups = [
+            group
+            for group in optimizer.param_groups
+            if id(group) not in scaled and self._factor != 1.0
+        ]
         self._scaled.append([(group, group["lr"]) for group in groups])
         for group in groups:
             group["lr"] = group["lr"] * self._factor
@@ -253,8 +302,8 @@ class Accumulation:
         """Raise ``UsageError`` if a learning rate is still scaled, because ``optimizer.step()`` raised an exception."""
         if any(self._scaled):
             raise UsageError(
-                "optimizer.step() raised an exception that the script caught, so lr_rule could not restore the "
-                "learning rate",
+                "optimizer.step() raised an exception that the script caught, so lr_rule could "
+                "not restore the learning rate",
                 hint="do not catch exceptions from optimizer.step(), or omit lr_rule",
             )
         self._scaled.clear()
@@ -279,7 +328,9 @@ class Accumulation:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the gradient accumulation state that :meth:`state_dict` returned."""
-        self.rounds_done, self.samples = state["done"], state["samples"]
-        self.metrics, self.nonfinite = dict(state["metrics"]), state["nonfinite"]
+        self.rounds_done = state["done"]
+        self.samples = state["samples"]
+        self.metrics = dict(state["metrics"])
+        self.nonfinite = state["nonfinite"]
         self.gradients.load(state["gradients"])
         self.noise = NoiseEstimate(*state["noise"])

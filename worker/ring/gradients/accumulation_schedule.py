@@ -1,9 +1,9 @@
 """Pure functions that choose the number of gradient accumulation rounds, by a schedule or the gradient noise.
 
-The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is the batch size at
-which the noise in a gradient is as large as the true gradient. With smaller batches, noise dominates the gradient. Much
-larger batches give diminishing returns. The scale is estimated from the norms of the per-micro-batch gradients and the
-norm of their mean.
+The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is
+the batch size at which the noise in a gradient is as large as the true gradient. With smaller
+batches, noise dominates the gradient. Much larger batches give diminishing returns. The scale is
+estimated from the norms of the per-micro-batch gradients and the norm of their mean.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from typing import Any
 from reknit._utils.errors import UsageError
 
 SMOOTHING = 0.05
-"""The weight of the latest step in the moving averages. The estimate from a single step is very noisy."""
+"""The weight of the latest step in the moving averages.
+
+The estimate from a single step is very noisy.
+"""
 MIN_STEPS_BETWEEN_CHANGES = 20
 
 
@@ -32,7 +35,9 @@ class GradientNoise:
 
     Example::
 
-        for step in ring.steps(dataset, micro_batch=32, accumulate=reknit.GradientNoise(largest=8), lr_rule="sqrt"):
+        for step in ring.steps(
+            dataset, micro_batch=32, accumulate=reknit.GradientNoise(largest=8), lr_rule="sqrt"
+        ):
             ...
     """
 
@@ -40,7 +45,10 @@ class GradientNoise:
 
     def __post_init__(self) -> None:
         if self.largest < 2 or self.largest & (self.largest - 1):
-            raise UsageError(f"largest must be a power of two of at least 2, got {self.largest}", hint="use 2, 4, 8, …")
+            raise UsageError(
+                f"largest must be a power of two of at least 2, got {self.largest}",
+                hint="use 2, 4, 8, …",
+            )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -48,15 +56,19 @@ class NoiseEstimate:
     """The running estimate of the gradient noise."""
 
     rounds: int = 1  # The number of rounds in the following steps.
-    # Unbiased estimates of the total variance of a micro-batch's gradient and of the squared norm of the true gradient.
-    # Both are smoothed in the same way, so their ratio needs no bias correction.
+    # Unbiased estimates of the total variance of a micro-batch's gradient and of the squared norm
+    # of the true gradient. Both are smoothed in the same way, so their ratio needs no bias
+    # correction.
     variance: float = 0.0
     signal: float = 0.0
     steps: int = 0  # The number of steps since `rounds` changed.
 
     @property
     def scale(self) -> float:
-        """The gradient noise scale, in micro-batches. It is infinite if the estimated true gradient norm is zero."""
+        """The gradient noise scale, in micro-batches.
+
+        It is infinite if the estimated true gradient norm is zero.
+        """
         if self.variance <= 0:
             return 0.0
         return self.variance / self.signal if self.signal > 0 else math.inf
@@ -84,20 +96,26 @@ def parse_schedule(accumulate: Any) -> dict[int, int]:
                 "1000 on",
             )
         if isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1:
-            raise UsageError(f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}")
+            raise UsageError(
+                f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}"
+            )
     return dict(sorted(schedule.items())) if schedule != {0: 1} else {}
 
 
 def rounds_at(schedule: Mapping[int, int], first: int) -> int:
     """Return the number of gradient accumulation rounds of the optimizer step that starts at index ``first``."""
-    return next((rounds for start, rounds in sorted(schedule.items(), reverse=True) if start <= first), 1)
+    return next(
+        (rounds for start, rounds in sorted(schedule.items(), reverse=True) if start <= first), 1
+    )
 
 
-def observe(noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int) -> NoiseEstimate:
+def observe(
+    noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int
+) -> NoiseEstimate:
     """Update the gradient noise estimate after a step, and choose the next number of accumulation rounds.
 
-    The number doubles when the noise scale reaches the doubled size, and halves when the scale falls below half of the
-    current size. A constant noise scale therefore gives a constant size.
+    The number doubles when the noise scale reaches the doubled size, and halves when the scale
+    falls below half of the current size. A constant noise scale therefore gives a constant size.
 
     Args:
         noise: The previous estimate.
@@ -116,7 +134,8 @@ def observe(noise: NoiseEstimate, *, each: float, mean: float, count: float, slo
         signal=noise.signal + SMOOTHING * (mean - variance / count - noise.signal),
         steps=noise.steps + 1,
     )
-    rounds, wanted = noise.rounds, updated.scale / slots
+    rounds = noise.rounds
+    wanted = updated.scale / slots
     if updated.steps < MIN_STEPS_BETWEEN_CHANGES:
         return updated
     if wanted >= 2 * rounds <= largest:

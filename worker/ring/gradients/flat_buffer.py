@@ -1,17 +1,20 @@
 """Packs the gradients, module buffers and loss of a micro-batch slot into one flat buffer for the all-reduce.
 
-A flat buffer starts with the gradients, which are stored on the model's device until a transport needs them:
+A flat buffer starts with the gradients, which are stored on the model's device until a transport
+needs them:
 
-* ``f4``: the gradients of all parameters with at most 32 bits per real number, converted to fp32. With
-  ``--gradient-dtype bf16``, they are converted to ``bf16`` instead, and every addition rounds to that precision.
+* ``f4``: the gradients of all parameters with at most 32 bits per real number, converted to fp32.
+  With ``--gradient-dtype bf16``, they are converted to ``bf16`` instead, and every addition rounds
+  to that precision.
 * ``f8``: the gradients of fp64 and complex128 parameters.
 
 The rest is the *trailer*, which is always in host memory:
 
 * ``f4``: module buffers.
-* ``f8``: the module buffers that need fp64, then one count per tensor, then three loss statistics. A count is the
-  number of slots in which the parameter had a gradient or the buffer changed. The statistics are the weight of the
-  slots that contributed, the weighted sum of the losses, and the weight of that sum.
+* ``f8``: the module buffers that need fp64, then one count per tensor, then three loss statistics.
+  A count is the number of slots in which the parameter had a gradient or the buffer changed. The
+  statistics are the weight of the slots that contributed, the weighted sum of the losses, and the
+  weight of that sum.
 * ``raw``: module buffers that cannot be summed. The result has the bytes of slot 0.
 
 See "The ordered all-reduce" in docs/design/ring-worker.md.
@@ -44,10 +47,11 @@ from .accumulation import GradientSum
 from .module_buffers import BufferValues, Cell, ModuleBuffers, as_real
 
 _CREATED_LATE_HINT = (
-    "the parameter was created in a step before this worker joined; create it before ring.steps, and freeze it "
-    "until it is needed"
+    "the parameter was created in a step before this worker joined; create it before ring.steps, "
+    "and freeze it until it is needed"
 )
-_CACHED_BUFFERS = 3  # A worker with one sum alternates between that sum, the new result and the previous result.
+# A worker with one sum alternates between that sum, the new result and the previous result.
+_CACHED_BUFFERS = 3
 _DTYPES = {"f4": torch.float32, "f8": torch.float64}
 _LOSS_STATS_BYTES = 24
 """The size of the three loss statistics at the end of the trailer's ``f8`` section."""
@@ -72,7 +76,11 @@ class _Trailer:
         self.counts = self.memory[end4 + 8 * f8 : end8 - _LOSS_STATS_BYTES].view(np.float64)
         self.loss_stats = self.memory[end8 - _LOSS_STATS_BYTES : end8].view(np.float64)
         flat = torch.from_numpy(self.memory)
-        parts = {"f4": flat[:end4].view(torch.float32), "f8": flat[end4:end8].view(torch.float64), "raw": flat[end8:]}
+        parts = {
+            "f4": flat[:end4].view(torch.float32),
+            "f8": flat[end4:end8].view(torch.float64),
+            "raw": flat[end8:],
+        }
         self.summed = [values for values in (parts["f4"][:f4], parts["f8"][:f8]) if len(values)]
         at = dict.fromkeys(parts, 0)
 
@@ -81,7 +89,9 @@ class _Trailer:
             at[kind] += _aligned(n) if kind == "raw" else n
             return parts[kind][first : first + n]
 
-        self.buffers = [entry.view([part(*cell) for cell in entry.cells]) for entry in buffers.entries]
+        self.buffers = [
+            entry.view([part(*cell) for cell in entry.cells]) for entry in buffers.entries
+        ]
 
 
 class HostViews(NamedTuple):
@@ -96,7 +106,8 @@ class HostViews(NamedTuple):
 class StepSummary(msgspec.Struct, frozen=True):
     """The mean loss and the total sample weight of a step, after the all-reduce."""
 
-    loss: float | None  # The mean loss over the global batch, or None if the script reported no loss.
+    # The mean loss over the global batch, or None if the script reported no loss.
+    loss: float | None
     # The total weight, usually in samples, of the slots that produced a loss or a gradient.
     weight: float
 
@@ -104,8 +115,9 @@ class StepSummary(msgspec.Struct, frozen=True):
 class FlatLayout:
     """Copies the gradients and buffers of the tracked modules to and from flat all-reduce buffers.
 
-    The layout follows the script, which can freeze parameters and replace layers. :meth:`update_layout` checks for such
-    changes after each slot, and :meth:`adopt_layout` switches to the layout of a result that other workers computed.
+    The layout follows the script, which can freeze parameters and replace layers.
+    :meth:`update_layout` checks for such changes after each slot, and :meth:`adopt_layout` switches
+    to the layout of a result that other workers computed.
 
     Args:
         tracked: The tracked objects.
@@ -115,12 +127,16 @@ class FlatLayout:
     Attributes:
         parameters: The trained parameters, in the order of their registration.
         layout: The same parameters, in their order in the flat buffer.
-        device: The device that holds all trained parameters, or the CPU if they are on different devices.
+        device: The device that holds all trained parameters, or the CPU if they are on different
+            devices.
         buffers: The buffers of the tracked modules.
-        shape: The sections and contents of a flat buffer. It is equal on all workers that have equal modules.
+        shape: The sections and contents of a flat buffer. It is equal on all workers that have
+            equal modules.
     """
 
-    def __init__(self, tracked: Tracked, *, slots: int = 1, gradient_dtype: GradientDtype = "fp32") -> None:
+    def __init__(
+        self, tracked: Tracked, *, slots: int = 1, gradient_dtype: GradientDtype = "fp32"
+    ) -> None:
         self._tracked = tracked
         self._first_dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
         self._versions: list[int] = []
@@ -136,35 +152,51 @@ class FlatLayout:
         kept = {id(parameter) for _, parameter in trained}
         for parameter in self.parameters:
             if id(parameter) not in kept:
-                parameter.grad = None  # Otherwise an optimizer would apply the stale gradient again.
+                # Otherwise an optimizer would apply the stale gradient again.
+                parameter.grad = None
         self._trained = trained
-        self._host_views: dict[int, HostViews] = {}  # By the ID of the buffer, which the views keep alive.
-        self._is_trained = [parameter in kept for parameter in map(id, (p for _, p in self._trainable))]
+        # By the ID of the buffer, which the views keep alive.
+        self._host_views: dict[int, HostViews] = {}
+        self._is_trained = [
+            parameter in kept for parameter in map(id, (p for _, p in self._trainable))
+        ]
         self._buffers_version = self.buffers.version
         self.parameters = [parameter for _, parameter in trained]
-        # Backward reaches the last layers first, so in this order the first chunks are complete early.
+        # Backward reaches the last layers first, so in this order the first chunks are complete
+        # early.
         self.layout = self._parameters = self.parameters[::-1]
         self.device = accelerator.common_device(self._parameters)
         self._cells = [_gradient_cell(p.dtype, p.numel()) for p in self._parameters]
         self._real_shapes = [_real_shape(p) for p in self._parameters]
-        self._sizes = {wanted: [n for kind, n in self._cells if kind == wanted] for wanted in ("f4", "f8")}
-        self._first_bytes = self._first_dtype.itemsize * sum(self._sizes["f4"])  # Without its padding.
+        self._sizes = {
+            wanted: [n for kind, n in self._cells if kind == wanted] for wanted in ("f4", "f8")
+        }
+        # Without its padding.
+        self._first_bytes = self._first_dtype.itemsize * sum(self._sizes["f4"])
         self._end4 = _aligned(self._first_bytes)
         end = self._end4 + 8 * sum(self._sizes["f8"])
         self._trailer = _Trailer(self.buffers, len(self._parameters), end)
         sections = [
-            Section("bf16" if self._first_dtype == torch.bfloat16 else "f4", 0, self._end4, gradients=True),
+            Section(
+                "bf16" if self._first_dtype == torch.bfloat16 else "f4",
+                0,
+                self._end4,
+                gradients=True,
+            ),
             Section("f8", self._end4, end, gradients=True),
             *self._trailer.sections,
         ]
-        items = [TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)]
+        items = [
+            TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)
+        ]
         schema = flat_layout.pack_schema([*items, *(entry.item for entry in self.buffers.entries)])
         self.shape = Shape(tuple(s for s in sections if s.end > s.start), schema)
 
     def update_layout(self) -> bool:
         """Update the flat buffer layout after a micro-batch's backward pass, and return whether it has changed.
 
-        A parameter counts as trained if it requires a gradient after the slot, or if it received one during the slot.
+        A parameter counts as trained if it requires a gradient after the slot, or if it received
+        one during the slot.
         """
         structure = self._tracked.structure()
         if structure != self._structure:
@@ -183,7 +215,9 @@ class FlatLayout:
         if flags == self._is_trained and self.buffers.version == self._buffers_version:
             return False
         before = self.shape
-        self._build_layout([pair for pair, is_trained in zip(self._trainable, flags, strict=True) if is_trained])
+        self._build_layout(
+            [pair for pair, is_trained in zip(self._trainable, flags, strict=True) if is_trained]
+        )
         return not self.shape.matches(before)
 
     @property
@@ -206,14 +240,18 @@ class FlatLayout:
             if item.role != flat_layout.GRADIENT:
                 continue
             parameter = by_name.get(item.name)
-            if parameter is None or (dtype_name(parameter.dtype), tuple(parameter.shape)) != (item.dtype, item.shape):
+            if parameter is None or (dtype_name(parameter.dtype), tuple(parameter.shape)) != (
+                item.dtype,
+                item.shape,
+            ):
                 what = (
                     "which this worker does not have"
                     if parameter is None
                     else f"but on this worker it is {_describe(parameter)}"
                 )
                 raise StateError(
-                    f"the run trains the parameter {item.name}, {item.description}, {what}", hint=_CREATED_LATE_HINT
+                    f"the run trains the parameter {item.name}, {item.description}, {what}",
+                    hint=_CREATED_LATE_HINT,
                 )
             trained.append((item.name, parameter))
         self.buffers.adopt([item for item in items if item.role != flat_layout.GRADIENT])
@@ -230,7 +268,9 @@ class FlatLayout:
     def begin_slot(self) -> None:
         """Clear the gradients, and reset the module buffers to their values at the start of the step."""
         self.drop_gradients()
-        self._versions = [torch_internals.tensor_version(parameter) for _, parameter in self._trainable]
+        self._versions = [
+            torch_internals.tensor_version(parameter) for _, parameter in self._trainable
+        ]
         self.restore_buffers()
 
     def drop_gradients(self) -> None:
@@ -242,10 +282,16 @@ class FlatLayout:
         """Raise a ``UsageError`` if a parameter was modified in place since :meth:`begin_slot`."""
         now = [torch_internals.tensor_version(parameter) for _, parameter in self._trainable]
         if now != self._versions:
-            first = next(i for i, (a, b) in enumerate(zip(now, self._versions, strict=True)) if a != b)
+            first = next(
+                i for i, (a, b) in enumerate(zip(now, self._versions, strict=True)) if a != b
+            )
             raise UsageError(
-                f"parameters were changed inside the loop over the micro-batches: {self._trainable[first][0]}",
-                hint="call optimizer.step() and make any other change to the weights after that loop, once per step",
+                "parameters were changed inside the loop over the micro-batches: "
+                f"{self._trainable[first][0]}",
+                hint=(
+                    "call optimizer.step() and make any other change to the weights after that "
+                    "loop, once per step"
+                ),
             )
 
     def restore_buffers(self) -> None:
@@ -258,7 +304,10 @@ class FlatLayout:
 
     def sections(self, gradients: torch.Tensor) -> list[torch.Tensor]:
         """Return the values in the bytes of each gradient section, omitting an empty section."""
-        bounds = ((0, self._first_bytes, self._first_dtype), (self._end4, gradients.numel(), torch.float64))
+        bounds = (
+            (0, self._first_bytes, self._first_dtype),
+            (self._end4, gradients.numel(), torch.float64),
+        )
         return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
 
     def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
@@ -272,33 +321,50 @@ class FlatLayout:
             gradients[self._first_bytes : self._end4].zero_()
 
     def host_views(self, buffer: Buffer) -> HostViews:
-        """Return views of a flat buffer in host memory. They are cached, because each one takes microseconds."""
+        """Return views of a flat buffer in host memory.
+
+        They are cached, because each one takes microseconds.
+        """
         if (views := self._host_views.get(id(buffer))) is None:
             if len(self._host_views) == _CACHED_BUFFERS:
                 del self._host_views[next(iter(self._host_views))]
             gradients = torch.from_numpy(buffer[: self.shape.gradient_bytes])
             sections = self.sections(gradients)
-            views = self._host_views[id(buffer)] = HostViews(buffer, gradients, sections, self._split(sections))
+            views = self._host_views[id(buffer)] = HostViews(
+                buffer, gradients, sections, self._split(sections)
+            )
         return views
 
     def _split(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Split the values of the gradient sections into one view for each parameter."""
         kinds = [kind for kind, sizes in self._sizes.items() if sum(sizes)]
-        parts = {kind: iter(values.split(self._sizes[kind])) for kind, values in zip(kinds, sections, strict=True)}
+        parts = {
+            kind: iter(values.split(self._sizes[kind]))
+            for kind, values in zip(kinds, sections, strict=True)
+        }
         return [
-            next(parts[kind]).view(shape) if kind in parts else torch.empty(shape, device=self.device)
+            next(parts[kind]).view(shape)
+            if kind in parts
+            else torch.empty(shape, device=self.device)
             for (kind, _), shape in zip(self._cells, self._real_shapes, strict=True)
         ]
 
     def gradient_offsets(self) -> list[int]:
         """Return, for n = 0, 1, ..., how many leading bytes of a flat buffer the first n gradients fill."""
         size = self._first_dtype.itemsize
-        return list(itertools.accumulate((size * n if kind == "f4" else 0 for kind, n in self._cells), initial=0))
+        return list(
+            itertools.accumulate(
+                (size * n if kind == "f4" else 0 for kind, n in self._cells), initial=0
+            )
+        )
 
     # The following methods read the gradients of the current micro-batch from `.grad`.
 
     def _current_gradients(self) -> list[torch.Tensor | None]:
-        return [None if (grad := parameter.grad) is None else _dense(grad) for parameter in self._parameters]
+        return [
+            None if (grad := parameter.grad) is None else _dense(grad)
+            for parameter in self._parameters
+        ]
 
     def scaled_gradients(self, scale: float) -> Iterator[torch.Tensor]:
         """Yield the gradients that exist, one at a time, in fp32 or fp64 and multiplied by ``scale``."""
@@ -307,22 +373,36 @@ class FlatLayout:
                 yield _scaled(grad, _DTYPES[kind], scale)
 
     def gradient_digest(self, scale: float) -> int:
-        """Return a nonzero digest of the gradients. It waits for the device, which only sends their checksums."""
-        missing = torch.tensor([p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST)
-        parts = (grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale))
+        """Return a nonzero digest of the gradients.
+
+        It waits for the device, which only sends their checksums.
+        """
+        missing = torch.tensor(
+            [p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST
+        )
+        parts = (
+            grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale)
+        )
         total_bytes = sum(_DTYPES[kind].itemsize * count for kind, count in self._cells)
-        summaries = (part if part.device == HOST else row_sums(part, total_bytes=total_bytes) for part in parts)
+        summaries = (
+            part if part.device == HOST else row_sums(part, total_bytes=total_bytes)
+            for part in parts
+        )
         return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
     def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
-        """Start to check the gradients for NaN and Inf. The function returns the result after the downloads.
+        """Start to check the gradients for NaN and Inf.
 
-        ``sums`` is the buffer to which the gradients were added. A finite sum implies finite gradients, so one check
-        per section is usually enough on the CPU.
+        The function returns the result after the downloads.
+
+        ``sums`` is the buffer to which the gradients were added. A finite sum implies finite
+        gradients, so one check per section is usually enough on the CPU.
         """
         if sums.is_cpu and all(math.isfinite(values.sum()) for values in self.sections(sums)):
             return lambda: True
-        gradients = [grad for grad in self._current_gradients() if grad is not None and grad.numel()]
+        gradients = [
+            grad for grad in self._current_gradients() if grad is not None and grad.numel()
+        ]
         on_devices = [grad for grad in gradients if not grad.is_cpu]
         finite = all(grad.isfinite().all() for grad in gradients if grad.is_cpu)
         if not on_devices:
@@ -330,13 +410,18 @@ class FlatLayout:
         largest = downloads.start(torch.nn.utils.get_total_norm(on_devices, math.inf))
         return lambda: finite and math.isfinite(largest)
 
-    def copy_gradients(self, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()) -> None:
+    def copy_gradients(
+        self, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()
+    ) -> None:
         """Write the gradients, multiplied by ``scale``, to the views of a flat buffer.
 
         ``copied`` tells for each gradient whether it is in its view already, without the factor.
         """
-        targets, sources = [], []
-        for view, grad, is_copied in zip(views, self._current_gradients(), copied or [False] * len(views), strict=True):
+        targets = []
+        sources = []
+        for view, grad, is_copied in zip(
+            views, self._current_gradients(), copied or [False] * len(views), strict=True
+        ):
             if is_copied:
                 continue
             if grad is None:
@@ -352,7 +437,8 @@ class FlatLayout:
     def add_gradients(self, views: Sequence[torch.Tensor], scale: float) -> None:
         """Add what :meth:`copy_gradients` would write to the views of a flat buffer."""
         for view, grad in zip(views, self._current_gradients(), strict=True):
-            # Adding 0 is not redundant, because it turns -0 into 0. `alpha` would not round the product first.
+            # Adding 0 is not redundant, because it turns -0 into 0. `alpha` would not round the
+            # product first.
             view.add_(0.0 if grad is None else _scaled(grad, view.dtype, scale).to(view.device))
 
     def has_gradients(self) -> list[bool]:
@@ -375,7 +461,8 @@ class FlatLayout:
             values: The module buffers before and after the micro-batch.
             has_gradients: See :meth:`has_gradients`.
             slot: The index of the slot.
-            weight: The factor for module buffers: the slot's samples divided by the micro-batch size.
+            weight: The factor for module buffers: the slot's samples divided by the micro-batch
+                size.
             loss: The slot's mean loss, or None if the script reported none.
             counts: The number of items that the loss is a mean over.
         """
@@ -402,8 +489,8 @@ class FlatLayout:
     ) -> StepSummary:
         """Set ``.grad`` to the mean gradient in a reduced flat buffer, and update the module buffers.
 
-        The mean excludes micro-batches without a backward pass. A parameter that received no gradient in any slot gets
-        ``.grad = None``. Every other parameter gets a new tensor.
+        The mean excludes micro-batches without a backward pass. A parameter that received no
+        gradient in any slot gets ``.grad = None``. Every other parameter gets a new tensor.
 
         Args:
             result: The sum of the flat buffers of all slots. It is not modified.
@@ -411,31 +498,52 @@ class FlatLayout:
             samples: The number of samples in the step.
             micro_batch: The number of samples in a full micro-batch.
             used: The number of slots that contained samples.
-            rounds: With gradient accumulation, the sum of the step's earlier rounds. The result is added to it.
+            rounds: With gradient accumulation, the sum of the step's earlier rounds. The result is
+                added to it.
         """
         self.drop_gradients()
-        trailer, end = self._trailer, self.shape.gradient_bytes
+        trailer = self._trailer
+        end = self.shape.gradient_bytes
         trailer.memory[:] = result[end:]
         totals = None
-        if on_device is None and self.device == HOST and rounds is None and self._first_dtype == torch.float32:
+        if (
+            on_device is None
+            and self.device == HOST
+            and rounds is None
+            and self._first_dtype == torch.float32
+        ):
             _, _, gradients, totals = self.host_views(result)
         else:
-            source = torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device
-            gradients = [part.float() if part.dtype == torch.bfloat16 else part for part in self.sections(source)]
+            source = (
+                torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device
+            )
+            gradients = [
+                part.float() if part.dtype == torch.bfloat16 else part
+                for part in self.sections(source)
+            ]
         counts = trailer.counts.tolist()
-        present, loss_stats = counts[: len(self._parameters)], trailer.loss_stats.tolist()
+        present = counts[: len(self._parameters)]
+        loss_stats = trailer.loss_stats.tolist()
         if rounds is not None:
             gradients, present, loss_stats = rounds.add(
                 [name for name, _ in self._trained], gradients, present, loss_stats
             )
-        # CUDA divides by a Python number by multiplying with its reciprocal, which rounds differently.
-        divisors = {values.dtype: values.new_full((), (loss_stats[0] or samples) / micro_batch) for values in gradients}
+        # CUDA divides by a Python number by multiplying with its reciprocal, which rounds
+        # differently.
+        divisors = {
+            values.dtype: values.new_full((), (loss_stats[0] or samples) / micro_batch)
+            for values in gradients
+        }
         if rounds is not None:
             rounds.record_norm(values / divisors[values.dtype] for values in gradients)
-        for parameter, total, count in zip(self._parameters, totals or self._split(gradients), present, strict=True):
+        for parameter, total, count in zip(
+            self._parameters, totals or self._split(gradients), present, strict=True
+        ):
             if count:
                 parameter.grad = _mean(parameter, total, divisors.get(total.dtype))
-        self.buffers.apply(trailer.buffers, counts[len(self._parameters) :], used, samples / micro_batch)
+        self.buffers.apply(
+            trailer.buffers, counts[len(self._parameters) :], used, samples / micro_batch
+        )
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
         return _summary(loss_stats)
@@ -447,7 +555,9 @@ class FlatLayout:
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
 
-    def set_gradients(self, gradients: Sequence[tuple[torch.nn.Parameter, torch.Tensor | None]]) -> None:
+    def set_gradients(
+        self, gradients: Sequence[tuple[torch.nn.Parameter, torch.Tensor | None]]
+    ) -> None:
         """Set the given gradients, and clear those of all other trained parameters."""
         for parameter in self.parameters:
             parameter.grad = None
@@ -456,8 +566,13 @@ class FlatLayout:
 
 
 def read_summary(shape: Shape, result: Buffer) -> StepSummary:
-    """Return the loss statistics that are stored next to the gradients in a flat buffer. This is thread-safe."""
-    end = next(section.end for section in shape.sections if section.dtype == "f8" and not section.gradients)
+    """Return the loss statistics that are stored next to the gradients in a flat buffer.
+
+    This is thread-safe.
+    """
+    end = next(
+        section.end for section in shape.sections if section.dtype == "f8" and not section.gradients
+    )
     return _summary(result[end - _LOSS_STATS_BYTES : end].view(np.float64).tolist())
 
 
@@ -472,7 +587,10 @@ def _describe(parameter: torch.Tensor) -> str:
 
 def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
     """Return the name of the dtype in which a gradient is stored in the flat buffer, and the gradient's length."""
-    return "f8" if dtype.to_real() == torch.float64 else "f4", 2 * numel if dtype.is_complex else numel
+    return (
+        "f8" if dtype.to_real() == torch.float64 else "f4",
+        2 * numel if dtype.is_complex else numel,
+    )
 
 
 def _aligned(size: int) -> int:
@@ -490,9 +608,15 @@ def _scaled(grad: torch.Tensor, dtype: torch.dtype, scale: float) -> torch.Tenso
     return converted if scale == 1.0 else converted * scale
 
 
-def _mean(parameter: torch.Tensor, total: torch.Tensor, divisor: torch.Tensor | None) -> torch.Tensor:
-    """Return a new gradient for a parameter. ``divisor`` can be None if the parameter has no elements."""
-    # Fused optimizers pair elements by memory offset, so the gradient needs the parameter's memory format.
+def _mean(
+    parameter: torch.Tensor, total: torch.Tensor, divisor: torch.Tensor | None
+) -> torch.Tensor:
+    """Return a new gradient for a parameter.
+
+    ``divisor`` can be None if the parameter has no elements.
+    """
+    # Fused optimizers pair elements by memory offset, so the gradient needs the parameter's memory
+    # format.
     grad = torch.empty_like(parameter)
     target = torch.view_as_real(grad) if grad.is_complex() else grad
     if divisor is not None and target.device == total.device:

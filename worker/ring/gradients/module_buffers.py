@@ -1,19 +1,21 @@
 """Combines the values that the micro-batches of a step leave in the buffers of the tracked modules.
 
-Every slot of a step starts from the *committed* buffers. One of four strategies then reduces the slots' values:
+Every slot of a step starts from the *committed* buffers. One of four strategies then reduces the
+slots' values:
 
 * ``mean``: the mean over all slots, weighted by samples. This suits running statistics.
-* ``placed``: for each element, or each row of a large buffer, the mean over the slots that wrote it. A statistic is
-  averaged, and an entry of a memory bank keeps the value that was written to it.
+* ``placed``: for each element, or each row of a large buffer, the mean over the slots that wrote
+  it. A statistic is averaged, and an entry of a memory bank keeps the value that was written to it.
 * ``first``: the value of slot 0. This suits flags and masks.
-* ``merged``: the values of all slots are transferred, and the function from ``ring.merge`` combines them.
+* ``merged``: the values of all slots are transferred, and the function from ``ring.merge`` combines
+  them.
 
-An average is right for a statistic and wrong for a queue, and only the user knows which one a buffer is. A ``placed``
-buffer with several elements may therefore change only after ``ring.merge(name, "mean")``, unless it belongs to one of
-torch's own layers.
+An average is right for a statistic and wrong for a queue, and only the user knows which one a
+buffer is. A ``placed`` buffer with several elements may therefore change only after
+``ring.merge(name, "mean")``, unless it belongs to one of torch's own layers.
 
-A non-persistent buffer that the forward pass creates, or whose shape or dtype it changes, is a cache and is ignored
-from then on. A persistent buffer must keep its shape.
+A non-persistent buffer that the forward pass creates, or whose shape or dtype it changes, is a
+cache and is ignored from then on. A persistent buffer must keep its shape.
 """
 
 from __future__ import annotations
@@ -41,13 +43,21 @@ _ROW_WISE_THRESHOLD = 1 << 16
 _MAX_EXACT_INTEGER = 2**50
 """The largest integer for which the fp64 mean of equal values is exact."""
 CHANGED_FORM = 4096.0
-"""The marker that a micro-batch reports if it changed a buffer's shape or dtype. It exceeds any real count."""
+"""The marker that a micro-batch reports if it changed a buffer's shape or dtype.
+
+It exceeds any real count.
+"""
 
 Cell = tuple[str, int]
-"""A slice of the flat buffer, as the name of its dtype and its length (in elements, or in bytes for ``raw``)."""
+"""A slice of the flat buffer, as the name of its dtype and its length (in elements, or in bytes for
+``raw``).
+"""
 Form = tuple[torch.dtype, tuple[int, ...]]
 BufferValues = list[tuple[torch.Tensor | None, torch.Tensor | None]]
-"""The values of each module buffer before and after a micro-batch, in host memory. None is a different form."""
+"""The values of each module buffer before and after a micro-batch, in host memory.
+
+None is a different form.
+"""
 _HINT = (
     "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine its values: "
     'ring.merge("{}", "last"), '
@@ -60,8 +70,8 @@ class UndeclaredBufferError(UnsupportedInRingMode):
 
     def __init__(self, name: str) -> None:
         super().__init__(
-            f"the buffer {name} changes in the forward pass, and the script has not declared how to combine the values "
-            "of a step's micro-batches",
+            f"the buffer {name} changes in the forward pass, and the script has not declared how "
+            "to combine the values of a step's micro-batches",
             hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
             "for a queue (see docs/how-to/ring-recipes.md)",
         )
@@ -77,7 +87,8 @@ class BufferEntry:
     attribute: str
     transient: bool
     form: Form  # The dtype and shape after a micro-batch.
-    committed: torch.Tensor | None  # The value from which every slot starts, or None if the forward pass creates it.
+    # The value from which every slot starts, or None if the forward pass creates it.
+    committed: torch.Tensor | None
     how: str
     merge: Merge | None
     cells: list[Cell]  # The parts of the flat buffer that hold it.
@@ -88,11 +99,16 @@ class BufferEntry:
     def current(self) -> torch.Tensor | None:
         """The tensor that the module currently holds for this buffer, which the forward pass may have replaced."""
         tensor = torch_internals.own_buffers(self.module).get(self.attribute)
-        return tensor.detach() if tensor is not None and (tensor.requires_grad or tensor.is_inference()) else tensor
+        return (
+            tensor.detach()
+            if tensor is not None and (tensor.requires_grad or tensor.is_inference())
+            else tensor
+        )
 
     def restore(self) -> None:
         """Reset this module buffer to the value that it had at the start of the step."""
-        current, previous = self.current, self.committed
+        current = self.current
+        previous = self.committed
         if (
             current is not None
             and previous is not None
@@ -101,7 +117,9 @@ class BufferEntry:
         ):
             current.copy_(previous)
         elif not self.transient:
-            torch_internals.own_buffers(self.module)[self.attribute] = None if previous is None else previous.clone()
+            torch_internals.own_buffers(self.module)[self.attribute] = (
+                None if previous is None else previous.clone()
+            )
 
     def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return views of this module buffer's slices of the flat all-reduce buffer, reshaped for the buffer."""
@@ -122,9 +140,12 @@ class BufferEntry:
 
 
 class ModuleBuffers:
-    """The module buffers that are part of the training state. Only the training thread uses this object.
+    """The module buffers that are part of the training state.
 
-    Call ``Tracked.structure`` before :attr:`outdated` or :meth:`commit`, so that both include newly added modules.
+    Only the training thread uses this object.
+
+    Call ``Tracked.structure`` before :attr:`outdated` or :meth:`commit`, so that both include newly
+    added modules.
     """
 
     def __init__(self, tracked: Tracked, slots: int) -> None:
@@ -152,7 +173,12 @@ class ModuleBuffers:
         self.entries = []
         for place in self._tracked.places():
             tensor = place.tensor
-            if place.kind == "parameter" or tensor is None or id(tensor) in seen or place.name in self._tracked.caches:
+            if (
+                place.kind == "parameter"
+                or tensor is None
+                or id(tensor) in seen
+                or place.name in self._tracked.caches
+            ):
                 continue
             seen.add(id(tensor))
             transient = place.kind == "transient"
@@ -162,18 +188,25 @@ class ModuleBuffers:
                 # It may have grown on this worker only. The next slot reports that to all workers.
                 committed = previous
             if transient and not first and place.name not in before:
-                self._tracked.caches.add(place.name)  # The forward pass created it and can create it again.
+                # The forward pass created it and can create it again.
+                self._tracked.caches.add(place.name)
                 continue
             form = _form(tensor if committed is None or not transient else committed)
             if committed is not None and committed.numel() and form[1] != tuple(committed.shape):
                 raise UnsupportedInRingMode(
-                    f"{place.name} changes its shape in the forward pass from {tuple(committed.shape)} to "
-                    f"{form[1]}, so its values from different micro-batches cannot be combined",
-                    hint="if only the first forward pass resizes the buffer, as in quantization observers, run one "
-                    "forward pass before ring.steps, with the same input on every worker; if the buffer is a cache, "
-                    "register it with persistent=False; otherwise allocate its final size at the start",
+                    f"{place.name} changes its shape in the forward pass from "
+                    f"{tuple(committed.shape)} to {form[1]}, so its values from different "
+                    "micro-batches cannot be combined",
+                    hint=(
+                        "if only the first forward pass resizes the buffer, as in quantization "
+                        "observers, run one forward pass before ring.steps, with the same input "
+                        "on every worker; if the buffer is a cache, register it with "
+                        "persistent=False; otherwise allocate its final size at the start"
+                    ),
                 )
-            self.entries.append(self._make_entry(place.name, place.module, place.attribute, form, committed))
+            self.entries.append(
+                self._make_entry(place.name, place.module, place.attribute, form, committed)
+            )
         self._buffer_counts = self._count()
 
     def _count(self) -> tuple[int, int]:
@@ -192,7 +225,9 @@ class ModuleBuffers:
         for item in items:
             module, attribute = self._tracked.owner(item.name)
             form = parse_dtype(item.dtype), item.shape
-            self.entries.append(self._make_entry(item.name, module, attribute, form, before.get(item.name)))
+            self.entries.append(
+                self._make_entry(item.name, module, attribute, form, before.get(item.name))
+            )
         self._buffer_counts = self._count()
 
     def _make_entry(
@@ -214,29 +249,46 @@ class ModuleBuffers:
             and not self._tracked.declares(name)
         )
         return BufferEntry(
-            name, module, attribute, transient, form, committed, how, merge, cells, units, needs_declaration
+            name,
+            module,
+            attribute,
+            transient,
+            form,
+            committed,
+            how,
+            merge,
+            cells,
+            units,
+            needs_declaration,
         )
 
     @property
     def committed(self) -> list[tuple[str, torch.Tensor]]:
         """The name of each module buffer and its value at the start of the step, which every micro-batch sees."""
-        return [(entry.name, entry.committed) for entry in self.entries if entry.committed is not None]
+        return [
+            (entry.name, entry.committed) for entry in self.entries if entry.committed is not None
+        ]
 
     @property
     def outdated(self) -> bool:
         """Whether module buffers were added or removed, or changed their shape or dtype, since the last rebuild."""
         return self._buffer_counts != self._count() or any(
-            not entry.transient and ((current := entry.current) is None or _form(current) != entry.form)
+            not entry.transient
+            and ((current := entry.current) is None or _form(current) != entry.form)
             for entry in self.entries
         )
 
     def commit(self) -> None:
         """Save the current values of the module buffers as the values that every micro-batch starts from."""
         fitting = [
-            current if (current := entry.current) is not None and _form(current) == entry.form else None
+            current
+            if (current := entry.current) is not None and _form(current) == entry.form
+            else None
             for entry in self.entries
         ]
-        if (self._buffer_counts != self._count() or any(current is None for current in fitting)) and self.outdated:
+        if (
+            self._buffer_counts != self._count() or any(current is None for current in fitting)
+        ) and self.outdated:
             self.rebuild()
             return
         for entry, current in zip(self.entries, fitting, strict=True):
@@ -249,12 +301,18 @@ class ModuleBuffers:
             entry.restore()
 
     def download(self, downloads: Downloads) -> BufferValues:
-        """Start to copy the module buffers to the host after a micro-batch. See :meth:`Downloads.snapshot`."""
-        fitting = [(_if_form(e.committed, e.form), _if_form(e.current, e.form)) for e in self.entries]
+        """Start to copy the module buffers to the host after a micro-batch.
+
+        See :meth:`Downloads.snapshot`.
+        """
+        fitting = [
+            (_if_form(e.committed, e.form), _if_form(e.current, e.form)) for e in self.entries
+        ]
         previous = [None if before is None else downloads.start(before) for before, _ in fitting]
         copies = iter(downloads.snapshot([after for _, after in fitting if after is not None]))
         return [
-            (old, None if after is None else next(copies)) for old, (_, after) in zip(previous, fitting, strict=True)
+            (old, None if after is None else next(copies))
+            for old, (_, after) in zip(previous, fitting, strict=True)
         ]
 
     def write(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]]) -> list[float]:
@@ -265,8 +323,8 @@ class ModuleBuffers:
             views: For each module buffer, its slices of the flat buffer.
 
         Returns:
-            For each module buffer, 0 if the micro-batch left it unchanged, 1 if it changed its value, or
-            ``CHANGED_FORM`` if it changed its shape or dtype.
+            For each module buffer, 0 if the micro-batch left it unchanged, 1 if it changed its
+            value, or ``CHANGED_FORM`` if it changed its shape or dtype.
         """
         counts = []
         for entry, (previous, current), cells in zip(self.entries, values, views, strict=True):
@@ -285,19 +343,28 @@ class ModuleBuffers:
                 cells[0].copy_(as_real(current))
         return counts
 
-    def write_merged(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int) -> None:
+    def write_merged(
+        self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int
+    ) -> None:
         """Copy the module buffers that have a ``ring.merge`` function into this micro-batch's all-reduce buffer."""
         for entry, (_, current), cells in zip(self.entries, values, views, strict=True):
             if entry.how == "merged" and current is not None:
                 cells[0].zero_()
                 cells[0][slot].copy_(as_real(current))
 
-    def apply(self, views: Sequence[Sequence[torch.Tensor]], counts: Sequence[float], used: int, weight: float) -> None:
+    def apply(
+        self,
+        views: Sequence[Sequence[torch.Tensor]],
+        counts: Sequence[float],
+        used: int,
+        weight: float,
+    ) -> None:
         """Set the module buffers to their combined values after the all-reduce, for use in the next step.
 
         Args:
             views: For each module buffer, its slices of the all-reduce result, in pageable memory.
-            counts: For each module buffer, the sum over all micro-batches of what :meth:`write` returned.
+            counts: For each module buffer, the sum over all micro-batches of what :meth:`write`
+                returned.
             used: The number of micro-batches that contained samples.
             weight: The total weight of the micro-batches.
         """
@@ -306,14 +373,16 @@ class ModuleBuffers:
                 entry.restore()
             if count >= CHANGED_FORM:
                 self._tracked.caches.add(entry.name)
-            elif count:  # An unchanged buffer is not averaged, because the mean of equal values can round.
+            elif count:
+                # An unchanged buffer is not averaged, because the mean of equal values can round.
                 value = _combine(entry, cells, used, weight)
                 current = entry.current
                 if current is None or _form(current) != entry.form:
                     device = next((p.device for p in entry.module.parameters()), value.device)
                     current = torch.empty(entry.form[1], dtype=entry.form[0], device=device)
                     torch_internals.own_buffers(entry.module)[entry.attribute] = current
-                as_real(current).copy_(value, non_blocking=value.is_cpu)  # Pageable memory is read before this returns.
+                # Pageable memory is read before this returns.
+                as_real(current).copy_(value, non_blocking=value.is_cpu)
         if any(entry.name in self._tracked.caches for entry in self.entries):
             self.rebuild()
         else:
@@ -321,14 +390,19 @@ class ModuleBuffers:
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a real-valued view of a tensor. A complex tensor gets an additional dimension of size 2."""
+    """Return a real-valued view of a tensor.
+
+    A complex tensor gets an additional dimension of size 2.
+    """
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 @contextlib.contextmanager
 def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
-    places = [(p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None]
+    places = [
+        (p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None
+    ]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
     try:
         with preserve_rng():
@@ -344,7 +418,10 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
 def _is_torch_layer(module: torch.nn.Module) -> bool:
     """Return whether the module is one of torch's own layers, such as spectral norm, and not just a container."""
     origin = type(module).__module__
-    return origin.startswith("torch.") and origin not in {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
+    return origin.startswith("torch.") and origin not in {
+        torch.nn.Module.__module__,
+        torch.nn.Sequential.__module__,
+    }
 
 
 def _form(tensor: torch.Tensor) -> Form:
@@ -401,18 +478,22 @@ def _write_placed(
         and int(current.abs().max()) > _MAX_EXACT_INTEGER
     ):
         raise UnsupportedInRingMode(
-            f"{entry.name} contains integers of more than 50 bits, which cannot be averaged over the micro-batches",
+            f"{entry.name} contains integers of more than 50 bits, which cannot be averaged over "
+            "the micro-batches",
             hint=_HINT.format(entry.name),
         )
     written = torch.ones_like(current, dtype=torch.bool)
     if previous is not None:
         written = current != previous
         if bool(previous.any()) and bool((written | (current == 0)).all()):
-            written = torch.ones_like(written)  # Every nonzero element changed, so this is a statistic with some zeros.
+            # Every nonzero element changed, so this is a statistic with some zeros.
+            written = torch.ones_like(written)
     if entry.units != current.numel():
         written = written.reshape(entry.units, -1).any(1)
         current = torch.where(
-            written.view(entry.units, *([1] * (current.dim() - 1))), current, torch.zeros_like(current)
+            written.view(entry.units, *([1] * (current.dim() - 1))),
+            current,
+            torch.zeros_like(current),
         )
     else:
         current = torch.where(written, current, torch.zeros_like(current))
@@ -420,7 +501,9 @@ def _write_placed(
     writers.copy_(written.reshape(-1))
 
 
-def _combine(entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weight: float) -> torch.Tensor:
+def _combine(
+    entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weight: float
+) -> torch.Tensor:
     """Return a module buffer's new value, which combines its values from all micro-batches of the step."""
     if entry.how == "mean":
         return cells[0] / weight
@@ -430,22 +513,34 @@ def _combine(entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weigh
     previous = _if_form(entry.committed, entry.form)
     if entry.how == "merged":
         assert entry.merge is not None
-        return _call_merge(entry, previous, [value.to(dtype, copy=True) for value in cells[0][:used]])
+        return _call_merge(
+            entry, previous, [value.to(dtype, copy=True) for value in cells[0][:used]]
+        )
     total, writers = cells
-    divisors = writers.view(shape if entry.units == total.numel() else (entry.units, *([1] * (len(shape) - 1))))
+    divisors = writers.view(
+        shape if entry.units == total.numel() else (entry.units, *([1] * (len(shape) - 1)))
+    )
     combined = total / divisors.clamp(min=1e-30)
     if not dtype.is_floating_point:
         combined = combined.round()
-    return combined if previous is None else torch.where(divisors > 0, combined.to(dtype), previous.to("cpu"))
+    return (
+        combined
+        if previous is None
+        else torch.where(divisors > 0, combined.to(dtype), previous.to("cpu"))
+    )
 
 
-def _call_merge(entry: BufferEntry, previous: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
+def _call_merge(
+    entry: BufferEntry, previous: torch.Tensor | None, values: list[torch.Tensor]
+) -> torch.Tensor:
     assert entry.merge is not None
     value = entry.merge(None if previous is None else previous.to("cpu"), values)
     if tuple(getattr(value, "shape", (-1,))) != entry.form[1]:
         raise UsageError(
             f"the function passed to ring.merge for {entry.name} returned an invalid value",
-            hint="the function receives the previous value and a list of the micro-batches' values, and must return a "
-            f"tensor of shape {entry.form[1]}",
+            hint=(
+                "the function receives the previous value and a list of the micro-batches' "
+                f"values, and must return a tensor of shape {entry.form[1]}"
+            ),
         )
     return value

@@ -1,12 +1,16 @@
 """Overlaps the all-reduce with the backward pass by copying each gradient as soon as autograd has finished it.
 
-A gradient can still change after its hook has run: through a second backward pass, clipping or unscaling in place, a
-hook of the script, or ``p.grad.data.mul_``, which no version counter detects. Three rules keep the result exact:
+A gradient can still change after its hook has run: through a second backward pass, clipping or
+unscaling in place, a hook of the script, or ``p.grad.data.mul_``, which no version counter detects.
+Three rules keep the result exact:
 
-* Nothing is copied until each parameter's hook has run equally often in ``STABLE_SLOTS`` consecutive slots.
-* Nothing is sent until the copies were bitwise identical to the final gradients in ``DRY_RUNS`` slots.
-* The copies of every slot are compared in the same way before its last chunks are sent, so no worker commits a step in
-  which they differ. That step is reduced again, and this worker stops overlapping.
+* Nothing is copied until each parameter's hook has run equally often in ``STABLE_SLOTS``
+  consecutive slots.
+* Nothing is sent until the copies were bitwise identical to the final gradients in ``DRY_RUNS``
+  slots.
+* The copies of every slot are compared in the same way before its last chunks are sent, so no
+  worker commits a step in which they differ. That step is reduced again, and this worker stops
+  overlapping.
 """
 
 from __future__ import annotations
@@ -40,14 +44,21 @@ class BackwardOverlap:
     """
 
     def __init__(
-        self, flat: FlatLayout, sums: SlotSums, driver: RingDriver, warn: Callable[[str], None], *, enabled: bool
+        self,
+        flat: FlatLayout,
+        sums: SlotSums,
+        driver: RingDriver,
+        warn: Callable[[str], None],
+        *,
+        enabled: bool,
     ) -> None:
         self._flat = flat
         self._sums = sums
         self._driver = driver
         self._early = driver.partial_slot
         self._warn = warn
-        self.overlapped_slots = 0  # The number of slots that released chunks before their backward pass ended.
+        # The number of slots that released chunks before their backward pass ended.
+        self.overlapped_slots = 0
         self._enabled = enabled
         self._prefix = 0
         self._released = 0  # The number of bytes that the all-reduce may read.
@@ -77,7 +88,8 @@ class BackwardOverlap:
 
         Args:
             full: Whether the micro-batch has the full batch size.
-            last: Whether it is this worker's last one in the step. The all-reduce cannot start before that one.
+            last: Whether it is this worker's last one in the step. The all-reduce cannot start
+                before that one.
         """
         if not self._enabled:
             self._remove_hooks()
@@ -112,21 +124,26 @@ class BackwardOverlap:
         """Check that the gradients copied during the backward pass of a micro-batch have not changed since.
 
         Args:
-            scaled: Whether the gradients still have to be multiplied by a weight, which invalidates the copies.
+            scaled: Whether the gradients still have to be multiplied by a weight, which invalidates
+                the copies.
 
         Returns:
-            The slot's flat buffer, or None if the caller must allocate one, and whether each gradient is in it already.
+            The slot's flat buffer, or None if the caller must allocate one, and whether each
+            gradient is in it already.
         """
         if not self._hooks:
             return None, []
         if self._calls == self._expected_calls:
             self._stable_slots += 1
         else:
-            self._expected_calls, self._stable_slots = list(self._calls), 1
-        buffer, self._buffer = self._buffer, None
+            self._expected_calls = list(self._calls)
+            self._stable_slots = 1
+        buffer = self._buffer
+        self._buffer = None
         if buffer is None:
             return None, []
-        sending, self._sending = self._sending, False
+        sending = self._sending
+        self._sending = False
         self.overlapped_slots += bool(sending and self._released)
         if scaled and self._full:
             reason = "the script passes a weight to step.backward"
@@ -135,22 +152,29 @@ class BackwardOverlap:
             if mismatch is None:
                 self._dry_runs += 1
                 return buffer, self._copied
-            reason = f"the gradient of {self._flat.name_of(mismatch)} changes after backward has finished it"
+            reason = (
+                f"the gradient of {self._flat.name_of(mismatch)} changes after backward has "
+                "finished it"
+            )
         self._enabled = False
         self._remove_hooks()
         self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
-        if sending and self._early.invalidate(f"overlap: {reason}; repeating the all-reduce without overlap"):
+        if sending and self._early.invalidate(
+            f"overlap: {reason}; repeating the all-reduce without overlap"
+        ):
             return None, []  # The ring thread may still be sending the buffer.
         return buffer, []
 
     def cancel(self) -> None:
         """Stop overlapping the current micro-batch, because the script has abandoned it."""
-        self._buffer, self._sending = None, False
+        self._buffer = None
+        self._sending = False
         self._early.end()
 
     def layout_changed(self) -> None:
         """Restart the overlap warm-up after a layout change, and retract any gradient chunks that were already sent."""
-        buffer, sending = self._buffer, self._sending
+        buffer = self._buffer
+        sending = self._sending
         self._sending = False
         self._remove_hooks()
         self._reset()
@@ -187,11 +211,17 @@ class BackwardOverlap:
 
             return on_gradient
 
-        self._hooks = [p.register_post_accumulate_grad_hook(hook(n)) for n, p in enumerate(self._flat.layout)]
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(hook(n)) for n, p in enumerate(self._flat.layout)
+        ]
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
         self._calls[position] += 1
-        if self._buffer is None or self._calls[position] != self._expected_calls[position] or self._copied[position]:
+        if (
+            self._buffer is None
+            or self._calls[position] != self._expected_calls[position]
+            or self._copied[position]
+        ):
             return
         grad = parameter.grad
         if grad is None or grad.layout is not torch.strided:
@@ -212,9 +242,15 @@ class BackwardOverlap:
     def _first_mismatch(self) -> int | None:
         """Return the position of the first parameter whose gradient differs bitwise from its copy."""
         positions = [position for position, copied in enumerate(self._copied) if copied]
-        differs = [_differs(self._flat.layout[position].grad, self._views[position]) for position in positions]
-        flags = torch.stack(differs).cpu().tolist() if differs else []  # This waits for the device only once.
-        return next((position for position, flag in zip(positions, flags, strict=True) if flag), None)
+        differs = [
+            _differs(self._flat.layout[position].grad, self._views[position])
+            for position in positions
+        ]
+        # This waits for the device only once.
+        flags = torch.stack(differs).cpu().tolist() if differs else []
+        return next(
+            (position for position, flag in zip(positions, flags, strict=True) if flag), None
+        )
 
 
 def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
@@ -226,7 +262,8 @@ def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
     if value is None or value.shape != copy.shape:
         return torch.ones((), dtype=torch.bool, device=copy.device)
     if copy.is_cpu:
-        return torch.tensor(not torch.equal(value.view(bits.dtype), bits), device=copy.device)  # This needs no memory.
+        # This needs no memory.
+        return torch.tensor(not torch.equal(value.view(bits.dtype), bits), device=copy.device)
     return (value.view(bits.dtype) != bits).any()
 
 

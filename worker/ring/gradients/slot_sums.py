@@ -1,7 +1,8 @@
 """Adds the gradients of a worker's micro-batches as it computes them, as far as the canonical order allows.
 
-The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is added on the host.
-No method waits for the device, so the sums are only complete after the caller has waited for the downloads.
+The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is
+added on the host. No method waits for the device, so the sums are only complete after the caller
+has waited for the downloads.
 """
 
 from __future__ import annotations
@@ -44,10 +45,13 @@ class SlotSums:
         flat: The layout of the flat buffers.
         pool: Provides the flat buffers in host memory.
         downloads: Copies the gradients to the host.
-        keep_on_device: Whether the transport reduces the gradients on the device, so that they are not downloaded.
+        keep_on_device: Whether the transport reduces the gradients on the device, so that they are
+            not downloaded.
     """
 
-    def __init__(self, flat: FlatLayout, pool: BufferPool, downloads: Downloads, *, keep_on_device: bool) -> None:
+    def __init__(
+        self, flat: FlatLayout, pool: BufferPool, downloads: Downloads, *, keep_on_device: bool
+    ) -> None:
         self._flat = flat
         self._pool = pool
         self._downloads = downloads
@@ -87,15 +91,19 @@ class SlotSums:
         """Move the parameters' gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
 
         Args:
-            slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called for it too.
+            slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called
+                for it too.
             into: The buffer into which some gradients were copied during the backward pass, if any.
             copied: For each parameter, whether its gradient is in that buffer.
 
         Returns:
-            A function that returns, after the downloads, whether the gradients were free of NaN and Inf.
+            A function that returns, after the downloads, whether the gradients were free of NaN and
+            Inf.
         """
-        sums, slots = self._sums, range(slot, slot + 1)
-        place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)  # A recovery can add earlier slots.
+        sums = self._sums
+        slots = range(slot, slot + 1)
+        # A recovery can add earlier slots.
+        place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
         if into is None and place and blocks.can_merge(sums[place - 1].slots, slots):
             place -= 1
             self._flat.add_gradients(sums[place].buffer.views, scale)
@@ -109,8 +117,12 @@ class SlotSums:
         is_finite = self._flat.check_finite(sums[place].buffer.gradients, self._downloads)
         self._flat.drop_gradients()
         if into is None and place and blocks.can_merge(sums[place - 1].slots, sums[place].slots):
-            total, block = sums[place - 1], sums.pop(place)
-            sections = self._flat.sections(total.buffer.gradients), self._flat.sections(block.buffer.gradients)
+            total = sums[place - 1]
+            block = sums.pop(place)
+            sections = (
+                self._flat.sections(total.buffer.gradients),
+                self._flat.sections(block.buffer.gradients),
+            )
             for left, right in zip(*sections, strict=True):
                 left.add_(right)
             total.slots = range(total.slots.start, block.slots.stop)
@@ -131,25 +143,35 @@ class SlotSums:
 
     def finish(self, blocks: Blocks, shape: Shape) -> list[SlotSum]:
         """Wait for the device, and return and forget all sums."""
-        sums, self._sums = self._sums, []
+        sums = self._sums
+        self._sums = []
         for item in sums:
             self._move_to_host(item, shape)
         self._downloads.wait()
         finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
         for slot_sum in finished:
-            slot_sum.buffer[shape.gradient_bytes :] = self._sum_of_trailers(slot_sum.slots, blocks, shape)
+            slot_sum.buffer[shape.gradient_bytes :] = self._sum_of_trailers(
+                slot_sum.slots, blocks, shape
+            )
         return finished
 
     def _sum_of_trailers(self, slots: range, blocks: Blocks, shape: Shape) -> Buffer:
         def add(left: Buffer, right: Buffer, _target: Target) -> Buffer:
             return flat_layout.add_trailers(shape, left, right)
 
-        return blocks.sum([(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots], add)
+        return blocks.sum(
+            [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots], add
+        )
 
     def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
-        """Return the form of a buffer that the all-reduce reads. Its gradients must not need a download."""
+        """Return the form of a buffer that the all-reduce reads.
+
+        Its gradients must not need a download.
+        """
         assert buffer.host is not None
-        return SlotSum(slots.start, slots.stop, buffer.host, buffer.gradients if self._keep_on_device else None)
+        return SlotSum(
+            slots.start, slots.stop, buffer.host, buffer.gradients if self._keep_on_device else None
+        )
 
     def zeros(self, slot: int, shape: Shape) -> SlotSum:
         """Return a sum that contains only zeros, for a micro-batch that is not computed."""

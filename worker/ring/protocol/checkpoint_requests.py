@@ -8,7 +8,8 @@ import math
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus
 
-# The parts of the grace period after which a leaving worker stops waiting for the ring, and for the storage.
+# The parts of the grace period after which a leaving worker stops waiting for the ring, and for the
+# storage.
 _AGREEMENT_SHARE = 0.5
 _WRITE_SHARE = 0.9
 
@@ -29,14 +30,17 @@ class CheckpointRequests:
 
     def __init__(self, schedule: CheckpointSchedule | None, grace: float, now: float) -> None:
         self.grace = grace
-        self.saved = 0  # The number of steps in the latest checkpoint that is known to be committed.
+        # The number of steps in the latest checkpoint that is known to be committed.
+        self.saved = 0
         self._schedule = schedule
         self._taken = 0  # The number of steps in the latest checkpoint that was started.
         self._taken_at = now
         self._requested = 0
-        self._in_progress: Committed | None = None  # The step after which the ring took an unfinished checkpoint.
+        # The step after which the ring took an unfinished checkpoint.
+        self._in_progress: Committed | None = None
         self._leave: _LeaveRequest | None = None
-        self._has_failed = False  # The checkpoint for which this leaving worker waits cannot be written.
+        # The checkpoint for which this leaving worker waits cannot be written.
+        self._has_failed = False
 
     def request(self, step: int) -> None:
         """Make a checkpoint due unless one with at least `step` steps has been started."""
@@ -54,17 +58,28 @@ class CheckpointRequests:
         if is_saved:
             self.saved = step
 
-    def status(self, now: float, step: int, activity: SaveActivity, *, training_step: int | None) -> SaveStatus:
+    def status(
+        self, now: float, step: int, activity: SaveActivity, *, training_step: int | None
+    ) -> SaveStatus:
         """Return this worker's contribution to the control message of `step`."""
         if self._schedule is None:
             return SaveStatus()
         if max(self.saved, self._taken) > step:  # Another worker has restored an earlier state.
             self.restored(now, 0, is_saved=True)
-        if self._in_progress is not None and training_step is not None and training_step <= self._taken:
-            activity = SaveActivity.WRITING  # The training thread may not have copied the state yet.
-        is_due = self._schedule.is_due(step + 1, self._taken, now - self._taken_at, requested_step=self._requested)
+        if (
+            self._in_progress is not None
+            and training_step is not None
+            and training_step <= self._taken
+        ):
+            # The training thread may not have copied the state yet.
+            activity = SaveActivity.WRITING
+        is_due = self._schedule.is_due(
+            step + 1, self._taken, now - self._taken_at, requested_step=self._requested
+        )
         awaited = self._leave.step if self._leave is not None and self.is_unwritten(now) else 0
-        return SaveStatus(taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity)
+        return SaveStatus(
+            taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity
+        )
 
     def follow(self, now: float, commit: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
@@ -81,7 +96,10 @@ class CheckpointRequests:
             self._taken_at = now
 
     def _conclude(self, start: Committed, end: Committed) -> None:
-        """Repeat a failed checkpoint if it may have lost a writer. After a storage error, the interval applies."""
+        """Repeat a failed checkpoint if it may have lost a writer.
+
+        After a storage error, the interval applies.
+        """
         self._in_progress = None
         step = start.step + 1
         if self.saved >= step:
@@ -98,7 +116,11 @@ class CheckpointRequests:
 
     def is_unsaved(self, now: float, step: int) -> bool:
         """Return whether this leaving worker still waits for a ring that can save its `step` steps."""
-        return self._leave is not None and self.saved < step and not (self._has_failed or self.is_urgent(now))
+        return (
+            self._leave is not None
+            and self.saved < step
+            and not (self._has_failed or self.is_urgent(now))
+        )
 
     def is_unwritten(self, now: float) -> bool:
         """Return whether this leaving worker waits for a commit, in case too few nodes remain without it."""
@@ -112,9 +134,14 @@ class CheckpointRequests:
 
     def remaining_grace(self, now: float) -> float:
         """Return how many more seconds this worker may spend on checkpoints, which is infinite unless it is leaving."""
-        return math.inf if self._leave is None else self._leave.time + _WRITE_SHARE * self.grace - now
+        return (
+            math.inf if self._leave is None else self._leave.time + _WRITE_SHARE * self.grace - now
+        )
 
 
 def _writers(commit: Committed) -> tuple[int, list[str]]:
-    """Identify the processes that have computed a step. A replacement has the same name, but a later generation."""
+    """Identify the processes that have computed a step.
+
+    A replacement has the same name, but a later generation.
+    """
     return commit.generation, [owner.worker for owner in commit.owners]

@@ -18,7 +18,8 @@ class Config:
     block_size: int = 1  # The number of slots per block of the canonical sum.
     min_nodes: int = 1
     verify_weights: bool = True
-    exact_gradients: bool = True  # Healthy workers compute bitwise identical gradients, so a mismatch is a fault.
+    # Healthy workers compute bitwise identical gradients, so a mismatch is a fault.
+    exact_gradients: bool = True
     alone: bool = False  # The job cannot have other workers.
     checkpoints: CheckpointSchedule | None = None  # None if the run has no checkpoints.
     grace: float = 0.0  # Seconds from the request to leave until the worker is killed.

@@ -51,18 +51,30 @@ class Divergence:
             self._weights.record(event.step, event.digest, state=event.state, sketch=event.sketch)
 
     def check_weights(self, step: int, result: Result) -> bool:
-        """Return whether this worker has the weights that a result was computed with. If not, resync or fail."""
-        agreed, own, worker = result.commit.decision.weights, self._weights.digest, self._config.worker
+        """Return whether this worker has the weights that a result was computed with.
+
+        If not, resync or fail.
+        """
+        agreed = result.commit.decision.weights
+        own = self._weights.digest
+        worker = self._config.worker
         if self._weights.compare(step, agreed):
             return True
-        reason = f"diverged: step {step} was computed with weight digest {agreed:016x}, but this worker has {own:016x}"
+        reason = (
+            f"diverged: step {step} was computed with weight digest {agreed:016x}, but this "
+            f"worker has {own:016x}"
+        )
         used = self._log.data.used_slots(step)
-        if sum(r.first < min(r.end, used) for r in result.commit.owners) > 1:  # The owners have compared their weights.
+        # The owners have compared their weights.
+        if sum(r.first < min(r.end, used) for r in result.commit.owners) > 1:
             self.discard_state(reason, Mismatch(worker, "weights", own, agreed, "majority"))
         else:  # Either the only owner or this worker is wrong, and the step is already committed.
-            self._output.publish(JobUnverified(run=self._config.run, step=step, worker=worker, reason=reason))
+            self._output.publish(
+                JobUnverified(run=self._config.run, step=step, worker=worker, reason=reason)
+            )
             hint = (
-                "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
+                "two workers have no majority to decide which is correct, so the run resumes "
+                "from its latest checkpoint"
             )
             self._output.fail(Diverged(reason, hint=f"{hint}; {UPDATE_HINT}"))
         return False
@@ -71,7 +83,9 @@ class Divergence:
         """Discard this worker's corrupted state, and abort its connections so that the recovery resyncs it."""
         self._weights.record_corruption(reason, mismatch)
         self._joining.discard_state()
-        self.report_mismatch(mismatch, self._log.training_step or 0, self._membership.incarnation, self._config.node)
+        self.report_mismatch(
+            mismatch, self._log.training_step or 0, self._membership.incarnation, self._config.node
+        )
         self._output.emit(op.RestartCatchUp())
         self._output.emit(op.AbortLinks())
         self._output.wake()
@@ -101,24 +115,38 @@ class Divergence:
             self._audit.record(event.step, event.slot, event.batch, event.gradient, event.caught)
 
     def handle_passed_audit(self, step: int, verdict: Verdict) -> None:
-        """Handle a comparison that allows the commit. If it has found a difference, mark the run as inexact."""
-        audit, config = self._audit, self._config
+        """Handle a comparison that allows the commit.
+
+        If it has found a difference, mark the run as inexact.
+        """
+        audit = self._audit
+        config = self._config
         audit.committed(step, verdict)
         if verdict.cause == "chance":
-            audit.enabled = False  # The script is not deterministic, so further comparisons would be meaningless.
+            # The script is not deterministic, so further comparisons would be meaningless.
+            audit.enabled = False
         elif verdict.cause != "kernels" or audit.reported_inexact:
             return
         if config.worker == verdict.right:
             audit.reported_inexact = True
-            difference = redundant_computation.describe(verdict, step, self._log.data.samples(step, verdict.slot))
+            difference = redundant_computation.describe(
+                verdict, step, self._log.data.samples(step, verdict.slot)
+            )
             incarnation = self._membership.incarnation
             self._output.publish(
-                JobInexact(run=config.run, worker="", incarnation=incarnation, node=config.node, difference=difference)
+                JobInexact(
+                    run=config.run,
+                    worker="",
+                    incarnation=incarnation,
+                    node=config.node,
+                    difference=difference,
+                )
             )
 
     def handle_failed_audit(self, step: int, verdict: Verdict) -> None:
         """Handle a mismatch in redundant computation: repeat the comparison on all workers, or evict faulty ones."""
-        stages, worker = self._stages, self._config.worker
+        stages = self._stages
+        worker = self._config.worker
         if verdict.cause == "contested":
             self._audit.contest(verdict.slot)
             return
@@ -130,8 +158,8 @@ class Divergence:
             stages.abort(Diverged(reason, hint=redundant_computation.HINT))
         elif verdict.cause == "left out" and faulty:
             hint = (
-                "do not catch the exception; reknit then replaces this worker and recomputes the micro-batch on a "
-                "different one"
+                "do not catch the exception; reknit then replaces this worker and recomputes the "
+                "micro-batch on a different one"
             )
             stages.abort(UsageError(f"{reason}: {self._audit.caught}", hint=hint))
         elif verdict.cause == "left out":
@@ -145,7 +173,9 @@ class Divergence:
             reason = f"diverged: {', '.join(verdict.wrong)} must be evicted"
             stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
-    def _report_faulty_member(self, member: Member, step: int, verdict: Verdict, reason: str) -> None:
+    def _report_faulty_member(
+        self, member: Member, step: int, verdict: Verdict, reason: str
+    ) -> None:
         self._output.publish(
             WorkerDiverged(
                 worker=member.worker,
@@ -159,4 +189,6 @@ class Divergence:
                 observer=self._config.worker,
             )
         )
-        self._output.publish(WorkerRefused(worker=member.worker, incarnation=member.incarnation, reason=reason))
+        self._output.publish(
+            WorkerRefused(worker=member.worker, incarnation=member.incarnation, reason=reason)
+        )

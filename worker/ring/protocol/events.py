@@ -1,6 +1,7 @@
 """The inputs of the ring protocol, grouped by sender.
 
-These events never leave the process. The events of the job's event log are defined in ``reknit.events``.
+These events never leave the process. The events of the job's event log are defined in
+``reknit.events``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ from .tasks import CopyRequest, Result, Sender, StateCopy
 if TYPE_CHECKING:
     import torch
 
-Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
+Phase = Literal[
+    "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
+]
 """The activity that a worker reports in its heartbeats."""
 
 
@@ -35,7 +38,8 @@ class Observations(msgspec.Struct, frozen=True):
     ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
     saving: SaveActivity = SaveActivity.IDLE
     open_streams: int = 0  # The number of catch-up streams that this worker serves.
-    interrupted_streams: int = 0  # The number of its catch-up streams that have ever ended prematurely.
+    # The number of its catch-up streams that have ever ended prematurely.
+    interrupted_streams: int = 0
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -113,10 +117,14 @@ class Closed(Event, frozen=True):
 
 
 class Initialized(Event, frozen=True):
-    """Signals that the script has built its initial state. Workers with equal digests need no state transfer."""
+    """Signals that the script has built its initial state.
+
+    Workers with equal digests need no state transfer.
+    """
 
     digest: int  # 0 if the initial state must not be compared.
-    restorable: int = -1  # The number of steps in the latest state that this worker can restore, or -1.
+    # The number of steps in the latest state that this worker can restore, or -1.
+    restorable: int = -1
 
 
 class ResumeStepDeclared(Event, frozen=True):
@@ -159,7 +167,8 @@ class SlotsComputed(Event, frozen=True):
     step: int
     sum: SlotSum
     notes: tuple[SlotNote, ...] = ()
-    urgent: bool = True  # If False, the ring thread may sleep until the digest of the weights is ready too.
+    # If False, the ring thread may sleep until the digest of the weights is ready too.
+    urgent: bool = True
 
 
 class SlotAbandoned(Event, frozen=True):
@@ -199,7 +208,8 @@ class StateRestored(Event, frozen=True):
     step: int
     chain: int
     saved: bool = True  # The state is also on disk.
-    announcement: CheckpointRestored | None = None  # Published only if the protocol still needs this state.
+    # Published only if the protocol still needs this state.
+    announcement: CheckpointRestored | None = None
 
 
 class DataExhausted(Event, frozen=True):
@@ -221,7 +231,10 @@ class CopyFinished(Event, frozen=True):
 
 
 class CopyFailed(Event, frozen=True):
-    """Signals that the training state could not be copied. If `permanent` is set, no worker can copy it."""
+    """Signals that the training state could not be copied.
+
+    If `permanent` is set, no worker can copy it.
+    """
 
     error: str
     permanent: bool = False
@@ -303,7 +316,10 @@ class ResultReceived(Event, frozen=True):
 
 
 class AllReduceFinished(Event, frozen=True):
-    """Delivers the result of an all-reduce. The protocol takes ownership of the buffer only if the step commits."""
+    """Delivers the result of an all-reduce.
+
+    The protocol takes ownership of the buffer only if the step commits.
+    """
 
     decision: StepDecision
     chain: int
@@ -340,5 +356,6 @@ class LinkFailed(Event, frozen=True):
     orderly: bool = False
     unmade: bool = False
     diverged: bool = False
-    invalidated: str = ""  # The reason if this worker broke the link to retract chunks of a partial slot.
+    # The reason if this worker broke the link to retract chunks of a partial slot.
+    invalidated: str = ""
     send_error: str = ""  # The error of the outgoing link, which also interrupts the incoming link.

@@ -55,7 +55,9 @@ class Finishing:
         if self._weights.enabled and membership.interrupted:
             self._stages.end_ring()
         elif (digest := self._joining.weights_digest()) is not None:
-            return op.GatherFinalDigests(membership.rank, len(membership.ring), digest, self._weights.state)
+            return op.GatherFinalDigests(
+                membership.rank, len(membership.ring), digest, self._weights.state
+            )
         return None
 
     def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:

@@ -1,7 +1,8 @@
 """The outputs of the ring protocol, other than the training thread's ``tasks``.
 
-An *operation* may block. The ring thread performs one operation at a time without holding the lock, and replies with
-an event. An *effect* never blocks. The thread that caused it performs it before releasing the lock.
+An *operation* may block. The ring thread performs one operation at a time without holding the lock,
+and replies with an event. An *effect* never blocks. The thread that caused it performs it before
+releasing the lock.
 """
 
 from __future__ import annotations
@@ -25,11 +26,15 @@ class StartCatchUp(msgspec.Struct, frozen=True):
 
     members: tuple[Member, ...]
     generation: int
-    last_step: int | None  # The latest result that this worker has, or None if it needs a copy of the state.
+    # The latest result that this worker has, or None if it needs a copy of the state.
+    last_step: int | None
 
 
 class FinishCatchUp(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to stop catching up. With `wait`, it first receives the remaining results."""
+    """Instructs the ring thread to stop catching up.
+
+    With `wait`, it first receives the remaining results.
+    """
 
     members: tuple[Member, ...]
     generation: int
@@ -88,7 +93,8 @@ class AllReduce(msgspec.Struct, frozen=True):
     owners: tuple[Range, ...]
     shape: Shape
     chain: int
-    announce_shape: bool  # Send the shape even if it has not changed, because some member may not know it.
+    # Send the shape even if it has not changed, because some member may not know it.
+    announce_shape: bool
 
 
 class DrainLinks(msgspec.Struct, frozen=True):

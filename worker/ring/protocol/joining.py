@@ -16,14 +16,18 @@ from .verification import AuditState, WeightsCheck
 class Joining:
     """Tracks whether this worker has the state of the run, and its progress in obtaining that state."""
 
-    def __init__(self, output: Output, log: StepLog, weights: WeightsCheck, audit: AuditState) -> None:
-        self.has_state = False  # The weights and the results reach the step in progress. An eviction keeps this.
+    def __init__(
+        self, output: Output, log: StepLog, weights: WeightsCheck, audit: AuditState
+    ) -> None:
+        # The weights and the results reach the step in progress. An eviction keeps this.
+        self.has_state = False
         self.up_to_date = False  # In addition, that state is known to be the state of the run.
         self.syncing = False  # The weights are invalid until a copy of the state is loaded.
         self.catching_up = False  # This worker follows the run from outside the ring.
         self.pending_load: StateCopy | None = None
         self.initial_digest = 0  # 0 once the initial state has been replaced by a received one.
-        self.restorable = -1  # The number of steps in the latest saved state that this worker can restore.
+        # The number of steps in the latest saved state that this worker can restore.
+        self.restorable = -1
         self._output = output
         self._log = log
         self._weights = weights
@@ -31,7 +35,8 @@ class Joining:
         self._first_step = 0  # The step at which the training thread starts.
         self._restore_requested = False
         self._sync_from = 0  # The first result that was queued while syncing.
-        self._received: tuple[int, int] | None = None  # The step and hash of a copy received since the last handshake.
+        # The step and hash of a copy received since the last handshake.
+        self._received: tuple[int, int] | None = None
 
     @property
     def last_step(self) -> int:
@@ -52,7 +57,8 @@ class Joining:
 
     def idle_weights_digest(self) -> int | None:
         """Return the digest that a member without slots compares, 0 if it has none, or None if pending."""
-        # A peer that is earlier in the ring may have provided a state that already contains the step in progress.
+        # A peer that is earlier in the ring may have provided a state that already contains the
+        # step in progress.
         is_ahead = not self.syncing and (self._log.training_step or 0) > self._log.step
         return 0 if is_ahead or not self.up_to_date else self.weights_digest()
 
@@ -64,7 +70,8 @@ class Joining:
 
     def begin_task(self) -> tasks.Begin | None:
         """Return the task that starts training, once the state is valid."""
-        # The ring may already be past `_first_step`. The training thread then applies the queued results.
+        # The ring may already be past `_first_step`. The training thread then applies the queued
+        # results.
         return tasks.Begin(self._first_step) if self.up_to_date and not self.syncing else None
 
     def confirm_state(self) -> None:
@@ -84,14 +91,18 @@ class Joining:
 
     def on_initialized(self, event: ev.Initialized) -> None:
         """Record the initial state that the script has built."""
-        self.initial_digest, self.restorable = event.digest, event.restorable
+        self.initial_digest = event.digest
+        self.restorable = event.restorable
 
     def add_restorable(self, step: int) -> None:
         """Record that this worker can restore a state with `step` steps."""
         self.restorable = max(self.restorable, step)
 
     def provide_state(self) -> bool:
-        """Provide the state for a ring without one. Returns True if it is in memory, and else requests a restore."""
+        """Provide the state for a ring without one.
+
+        Returns True if it is in memory, and else requests a restore.
+        """
         self.up_to_date = self.has_state and self._log.step >= max(1, self.restorable)
         self._restore_requested |= not self.up_to_date
         return self.up_to_date
@@ -132,7 +143,8 @@ class Joining:
         copy = event.copy
         if not self.syncing or copy.step < self._sync_from:
             return
-        self.pending_load, self._received = copy, (copy.step, copy.chain)
+        self.pending_load = copy
+        self._received = (copy.step, copy.chain)
         self.confirm_state()
         self.initial_digest = 0
         self._weights.corrupted = False
@@ -149,7 +161,8 @@ class Joining:
 
     def skip_to_received_state(self) -> None:
         """Before a handshake, advance to a received state that is ahead of the results from the broken ring."""
-        received, self._received = self._received, None
+        received = self._received
+        self._received = None
         if received is not None and self.up_to_date and received[0] > self._log.step:
             self._log.release_slots()
             self._log.clear_assignment()
@@ -160,7 +173,9 @@ class Joining:
     def start_catching_up(self, world: WorldChanged) -> op.StartCatchUp:
         """Follow the members of a generation that does not include this worker."""
         self.catching_up = True
-        return op.StartCatchUp(world.members, world.generation, self._log.step - 1 if self.has_state else None)
+        return op.StartCatchUp(
+            world.members, world.generation, self._log.step - 1 if self.has_state else None
+        )
 
     def on_catch_up_restarted(self, event: ev.CatchUpRestarted) -> None:
         """Wait for a new copy of the state."""
@@ -171,6 +186,9 @@ class Joining:
         self.up_to_date = self.has_state and not self.syncing
 
     def finish_catching_up(self, *, complete: bool) -> None:
-        """Stop following the run. `complete` means that all results of the earlier generations have arrived."""
+        """Stop following the run.
+
+        `complete` means that all results of the earlier generations have arrived.
+        """
         self.catching_up = False
         self.up_to_date = self.has_state and (self.up_to_date or complete)

@@ -20,7 +20,12 @@ class Leaving:
     """Tracks which members are leaving, and decides when this worker may exit."""
 
     def __init__(
-        self, output: Output, membership: Membership, log: StepLog, joining: Joining, checkpoint: CheckpointRequests
+        self,
+        output: Output,
+        membership: Membership,
+        log: StepLog,
+        joining: Joining,
+        checkpoint: CheckpointRequests,
     ) -> None:
         self.reason = ""  # Not empty once this worker is leaving.
         self.drained = False  # It has handed over its slots, and has reported that it is idle.
@@ -44,7 +49,9 @@ class Leaving:
         """Return whether this worker is leaving, and is needed neither to train nor to save its steps."""
         if not self.reason:
             return False
-        return self._membership.member_of(world) is None or not (world.status == "running" or self._is_unsaved())
+        return self._membership.member_of(world) is None or not (
+            world.status == "running" or self._is_unsaved()
+        )
 
     def exit(self, reason: str) -> None:
         """Make the training thread leave its loop."""
@@ -61,9 +68,11 @@ class Leaving:
             return
         self.reason = event.reason
         self._checkpoint.leave_requested(self._output.now, self._log.step)
-        if self._membership.generation == 0:  # This worker has never been in a ring, so it has nothing to hand over.
+        # This worker has never been in a ring, so it has nothing to hand over.
+        if self._membership.generation == 0:
             self.exit_reason = event.reason
-        worker, incarnation = self._log.worker, self._membership.incarnation
+        worker = self._log.worker
+        incarnation = self._membership.incarnation
         self._output.publish(
             WorkerLeaving(
                 worker=worker,
@@ -80,7 +89,9 @@ class Leaving:
 
     def on_peer_leaving(self, event: ev.PeerLeaving) -> None:
         """Request the checkpoint for which a leaving spare waits, because a spare cannot write the control message."""
-        members = {(member.worker, member.incarnation) for member in self._membership.ring_world.members}
+        members = {
+            (member.worker, member.incarnation) for member in self._membership.ring_world.members
+        }
         self._announced = (self._announced | {(event.worker, event.incarnation)}) & members
         leaving = {worker for worker, _ in self._announced}
         has_spare = bool(leaving - {owner.worker for owner in self._log.owners})
@@ -107,22 +118,34 @@ class Leaving:
 
     def follow(self, committed: Committed) -> None:
         """After a step, report this worker as idle if it is leaving and the other workers no longer need it."""
-        decision, me = committed.decision, self._log.worker
-        self._leavers |= decision.leaving  # A member without slots cannot repeat its request, so its peers do.
+        decision = committed.decision
+        me = self._log.worker
+        # A member without slots cannot repeat its request, so its peers do.
+        self._leavers |= decision.leaving
         if decision.stop or self.stopping or not (self.reason or self.left_loop):
             return
         idle = all(r.worker != me for r in decision.owners)
         if me in self._leavers:
             may_go = can_exit(me, decision, committed.owners)
-        else:  # A spare does not write the control message. If too few members remain, it waits for a checkpoint.
-            staying = [worker for worker in self._membership.nodes if worker != me and worker not in self._leavers]
-            waits = self._membership.too_few(staying) and self._checkpoint.is_unwritten(self._output.now)
+        else:
+            # A spare does not write the control message. If too few members remain, it waits for a
+            # checkpoint.
+            staying = [
+                worker
+                for worker in self._membership.nodes
+                if worker != me and worker not in self._leavers
+            ]
+            waits = self._membership.too_few(staying) and self._checkpoint.is_unwritten(
+                self._output.now
+            )
             may_go = idle and not waits
         if (self.reason and may_go) or (self.left_loop and idle):
             self._report_drained()
 
     def _is_unsaved(self) -> bool:
-        return self._joining.has_state and self._checkpoint.is_unsaved(self._output.now, self._log.step)
+        return self._joining.has_state and self._checkpoint.is_unsaved(
+            self._output.now, self._log.step
+        )
 
     def _report_drained(self) -> None:
         if self.drained:
@@ -130,5 +153,8 @@ class Leaving:
         self.drained = True
         self.reason = self.reason or "its script left the loop"
         self._output.emit(op.FlushLedger())
-        worker, incarnation = self._log.worker, self._membership.incarnation
-        self._output.publish(WorkerLeaving(worker=worker, incarnation=incarnation, reason=self.reason, idle=True))
+        worker = self._log.worker
+        incarnation = self._membership.incarnation
+        self._output.publish(
+            WorkerLeaving(worker=worker, incarnation=incarnation, reason=self.reason, idle=True)
+        )

@@ -19,16 +19,24 @@ class Membership:
 
     def __init__(self, config: Config, output: Output, incarnation: int) -> None:
         self.incarnation = incarnation
-        self.world: WorldChanged | None = None  # The latest generation that has taken effect, of any status.
-        self.pending_world: WorldChanged | None = None  # A graceful change that waits for a step boundary.
-        self.dead: tuple[str, ...] = ()  # The members of `world` that agents have reported as failed.
+        # The latest generation that has taken effect, of any status.
+        self.world: WorldChanged | None = None
+        # A graceful change that waits for a step boundary.
+        self.pending_world: WorldChanged | None = None
+        # The members of `world` that agents have reported as failed.
+        self.dead: tuple[str, ...] = ()
         self.generation = 0  # The generation of the current ring.
-        self.bypassed: tuple[str, ...] = ()  # The members of that generation that the current ring excludes.
+        # The members of that generation that the current ring excludes.
+        self.bypassed: tuple[str, ...] = ()
         self.ring_world = WorldChanged(generation=0, run=config.run, status="running", members=())
-        self.ring: tuple[str, ...] = ()  # The names of the members of `ring_world`, which omits bypassed workers.
-        self.nodes: dict[str, str] = {}  # The nodes of the members of the latest ring that has recovered.
-        self.evicted = False  # A generation has excluded this worker, and it has not registered again yet.
-        self.examined_generation = 0  # The latest generation in which this worker was found to have no part.
+        # The names of the members of `ring_world`, which omits bypassed workers.
+        self.ring: tuple[str, ...] = ()
+        # The nodes of the members of the latest ring that has recovered.
+        self.nodes: dict[str, str] = {}
+        # A generation has excluded this worker, and it has not registered again yet.
+        self.evicted = False
+        # The latest generation in which this worker was found to have no part.
+        self.examined_generation = 0
         self.closed = False
         self._config = config
         self._output = output
@@ -45,7 +53,10 @@ class Membership:
     def outdated(self) -> bool:
         """Whether the ring must be rebuilt, because the membership has changed or more workers have failed."""
         world = self.world
-        return world is not None and (world.generation, len(self.dead)) > (self.generation, len(self.bypassed))
+        return world is not None and (world.generation, len(self.dead)) > (
+            self.generation,
+            len(self.bypassed),
+        )
 
     @property
     def interrupted(self) -> bool:
@@ -64,7 +75,10 @@ class Membership:
     def member_of(self, world: WorldChanged) -> Member | None:
         """Return this incarnation's entry in a generation, if it has one."""
         identity = self._config.worker, self.incarnation
-        return next((member for member in world.members if (member.worker, member.incarnation) == identity), None)
+        return next(
+            (member for member in world.members if (member.worker, member.incarnation) == identity),
+            None,
+        )
 
     def too_few(self, staying: Collection[str]) -> bool:
         """Return whether the given members of the ring are on too few nodes to continue."""
@@ -77,8 +91,8 @@ class Membership:
     def receive(self, world: WorldChanged, *, is_training: bool) -> bool:
         """Record a new generation, and return whether it takes effect before the next step boundary."""
         self._admitted |= self.member_of(world) is not None
-        # A graceful change can only wait while the ring is training. A worker that is still connecting or recovering
-        # would wait forever for members that have already switched.
+        # A graceful change can only wait while the ring is training. A worker that is still
+        # connecting or recovering would wait forever for members that have already switched.
         if world.planned and is_training and not self.interrupted:
             self.pending_world = world
             return False

@@ -38,7 +38,8 @@ class Output:
 
     def enter(self, phase: Phase) -> None:
         """Set the activity that heartbeats report."""
-        # During an evaluation, each micro-batch restarts the timer, so that the worker does not appear to hang.
+        # During an evaluation, each micro-batch restarts the timer, so that the worker does not
+        # appear to hang.
         if phase != self.phase or phase == "evaluate":
             self.phase, self.phase_since = phase, self.now
 
@@ -48,5 +49,6 @@ class Output:
 
     def take(self) -> list[op.Effect]:
         """Return and clear the pending effects."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects

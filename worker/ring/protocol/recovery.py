@@ -56,7 +56,8 @@ class Recovery:
         self._audit = audit
         self._reporter = reporter
         self._plan = RecoveryPlan(0, "")  # The outcome of the latest handshake.
-        self._cold_start = False  # In the current ring, one member had to restore the state for all.
+        # In the current ring, one member had to restore the state for all.
+        self._cold_start = False
 
     # -------------------------------------------------------------------------------------------------- Connecting
 
@@ -74,7 +75,9 @@ class Recovery:
     def joining(self) -> op.FinishCatchUp:
         """Receive the results that the run has committed before it admitted this worker."""
         membership = self._membership
-        return op.FinishCatchUp(membership.ring_world.members, membership.generation, wait=not self._joining.syncing)
+        return op.FinishCatchUp(
+            membership.ring_world.members, membership.generation, wait=not self._joining.syncing
+        )
 
     def on_catch_up_finished(self, event: ev.CatchUpFinished) -> None:
         """Continue like the other members."""
@@ -102,7 +105,9 @@ class Recovery:
         return op.Handshake(self._membership.rank, len(self._membership.ring), self._report())
 
     def _report(self) -> Report:
-        log, joining, weights = self._log, self._joining, self._weights
+        log = self._log
+        joining = self._joining
+        weights = self._weights
         member = self._membership.member_of(self._membership.ring_world)
         assert member is not None
         digest = weights.digest_of(log.step)
@@ -133,20 +138,27 @@ class Recovery:
 
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
         """Compute the recovery plan, and carry out this worker's part of it."""
-        stages, me = self._stages, self._config.worker
-        if not self._joining.up_to_date and any(report.current for report in event.reports if report.worker == me):
-            # This worker discarded its state after it had sent its report, so the others' plan is invalid.
+        stages = self._stages
+        me = self._config.worker
+        if not self._joining.up_to_date and any(
+            report.current for report in event.reports if report.worker == me
+        ):
+            # This worker discarded its state after it had sent its report, so the others' plan is
+            # invalid.
             stages.on_link_failed(ev.LinkFailed("next", self._weights.mismatch, diverged=True))
             return
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
         try:
-            plan = self._plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
+            plan = self._plan = plan_recovery(
+                event.reports, self._config.slots, self._membership.generation
+            )
             if not plan.leader:
                 self._agree_on_end(event.reports, plan.step)
         except (Diverged, StaleGeneration) as error:
             stages.abort(error)
             return
-        # In the first three cases the handshake is repeated. The other members enter it at once, and wait there.
+        # In the first three cases the handshake is repeated. The other members enter it at once,
+        # and wait there.
         if plan.leader and self._membership.bypassed:
             stages.end_ring()  # A restore loses steps, and only a new generation can fence those.
         elif plan.leader:
@@ -160,12 +172,17 @@ class Recovery:
             self._adopt(plan)
 
     def _agree_on_end(self, reports: Sequence[Report], step: int) -> None:
-        """Adopt a decision to end early that this worker has missed. A copy of the state does not contain it."""
+        """Adopt a decision to end early that this worker has missed.
+
+        A copy of the state does not contain it.
+        """
         log = self._log
         log.check_can_reach(step)
         for report in reports:
             if (report.ended_by or report.interrupted) and step <= report.total < log.total:
-                self._stepping.end_run_before(report.total, frozenset(report.ended_by), interrupted=report.interrupted)
+                self._stepping.end_run_before(
+                    report.total, frozenset(report.ended_by), interrupted=report.interrupted
+                )
 
     def awaiting_digest(self) -> None:
         """Repeat the handshake once the training thread has hashed the weights."""
@@ -175,13 +192,17 @@ class Recovery:
             self._stages.enter(Stage.HANDSHAKE)
 
     def _adopt(self, plan: RecoveryPlan) -> None:
-        weights, membership, me = self._weights, self._membership, self._config.worker
+        weights = self._weights
+        membership = self._membership
+        me = self._config.worker
         weights.requested = False
         self._output.emit(op.ResendLedger())
         if me in plan.up_to_date:
             self._joining.confirm_state()
-            weights.invalidate()  # The all-reduce must not reuse the digest that the handshake has compared.
-            # A member that lacks the latest result keeps its slots of that step, because the sender may fail too.
+            # The all-reduce must not reuse the digest that the handshake has compared.
+            weights.invalidate()
+            # A member that lacks the latest result keeps its slots of that step, because the sender
+            # may fail too.
             if me not in plan.lacking:
                 self._log.assign(plan.step, plan.owners)
         else:
@@ -189,11 +210,16 @@ class Recovery:
             weights.corrupted |= bool(causes)
             weights.script_mismatches += causes.count("script")
             self._joining.start_syncing(plan.step, plan.owners, plan.chain)
-        if self._cold_start:  # All members have started together, so none of them counts as a joining worker.
+        # All members have started together, so none of them counts as a joining worker.
+        if self._cold_start:
             self._audit.unproven = False
         if me == next((worker for worker in membership.ring if worker in plan.up_to_date), None):
             for mismatch in plan.diverged:
-                member = next(member for member in membership.ring_world.members if member.worker == mismatch.worker)
+                member = next(
+                    member
+                    for member in membership.ring_world.members
+                    if member.worker == mismatch.worker
+                )
                 step = plan.furthest if mismatch.what == "result" else plan.step
                 self._divergence.report_mismatch(mismatch, step, member.incarnation, member.node)
         self._stages.enter(Stage.STARTING_SYNC if dict(plan.syncing).get(me) else Stage.RESENDING)
@@ -202,14 +228,16 @@ class Recovery:
 
     def preparing_restore(self) -> op.PrepareRestore:
         """Find the latest state that this worker can provide."""
-        # While this worker was evicted, other workers may have saved more steps than it has in memory.
+        # While this worker was evicted, other workers may have saved more steps than it has in
+        # memory.
         return op.PrepareRestore(list_checkpoints=self._joining.has_state)
 
     def on_restore_prepared(self, event: ev.RestorePrepared) -> None:
         """Continue from the state in memory, or make the training thread restore a later one."""
         log = self._log
         self._joining.add_restorable(event.restorable)
-        log.clear_assignment()  # Otherwise the training thread would compute slots of the old assignment in vain.
+        # Otherwise the training thread would compute slots of the old assignment in vain.
+        log.clear_assignment()
         if self._joining.provide_state():
             self._output.publish(
                 CheckpointRestored(
@@ -237,7 +265,11 @@ class Recovery:
         """Fetch the state from the members that are up to date."""
         membership = self._membership
         self._stages.enter(Stage.RESENDING)
-        sources = tuple(member for member in membership.ring_world.members if member.worker in self._plan.up_to_date)
+        sources = tuple(
+            member
+            for member in membership.ring_world.members
+            if member.worker in self._plan.up_to_date
+        )
         return op.FetchState(sources, membership.generation, self._plan.step)
 
     # --------------------------------------------------------------------------------------------------- Resending
@@ -266,18 +298,23 @@ class Recovery:
 
     def on_result_corrupted(self, event: ev.ResultCorrupted) -> None:
         """End the ring, because the stored result cannot be resent."""
-        log, step = self._log, self._plan.furthest
+        log = self._log
+        step = self._plan.furthest
         reason = f"diverged: the stored result of step {step} was corrupted in memory"
         if log.training_step is not None and log.training_step > step:
-            log.forget_result(step)  # It was applied before it changed, so only the stored copy is lost.
+            # It was applied before it changed, so only the stored copy is lost.
+            log.forget_result(step)
         else:
             expected = log.results[step].commit.chain
-            self._divergence.discard_state(reason, Mismatch(log.worker, "result", event.chain, expected, "own"))
+            self._divergence.discard_state(
+                reason, Mismatch(log.worker, "result", event.chain, expected, "own")
+            )
         self._stages.on_link_failed(ev.LinkFailed("next", reason, diverged=True))
 
     def _finish(self) -> None:
         self._reporter.recovered(self._plan)
         self._membership.ring_recovered()
-        if self.connections == 1 and not self._membership.ring_world.planned:  # All members start here together.
+        # All members start here together.
+        if self.connections == 1 and not self._membership.ring_world.planned:
             self._audit.start_step = self._plan.step
         self._stepping.start(self._plan)

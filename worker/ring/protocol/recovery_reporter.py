@@ -1,4 +1,7 @@
-"""Measures each recovery of the ring, and emits its spans and events. It does not affect the protocol."""
+"""Measures each recovery of the ring, and emits its spans and events.
+
+It does not affect the protocol.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,8 @@ class RecoveryReporter:
         self._membership = membership
         self._trace = ""  # The trace of the current ring.
         self._connect_start = self._connect_end = 0.0
-        self._last_break: tuple[float, str] | None = None  # The time and the cause of a break that was reported.
+        # The time and the cause of a break that was reported.
+        self._last_break: tuple[float, str] | None = None
         self._stalled_since: float | None = None
 
     def membership_changed(self, trace: str) -> None:
@@ -30,7 +34,10 @@ class RecoveryReporter:
         self.latest_trace = trace
 
     def stalled(self) -> None:
-        """Record that the ring has stopped committing steps. The recovery is measured from the first such call."""
+        """Record that the ring has stopped committing steps.
+
+        The recovery is measured from the first such call.
+        """
         if self._stalled_since is None:
             self._stalled_since = self._output.now
 
@@ -39,7 +46,10 @@ class RecoveryReporter:
         self._last_break = self._output.now, cause
 
     def entered_ring(self) -> None:
-        """Select the trace for a new ring. A ring that is repaired without the broker is not traced."""
+        """Select the trace for a new ring.
+
+        A ring that is repaired without the broker is not traced.
+        """
         self._trace = "" if self._membership.bypassed else self.latest_trace
 
     def connecting(self) -> None:
@@ -52,14 +62,21 @@ class RecoveryReporter:
 
     def recovered(self, plan: RecoveryPlan) -> None:
         """Emit the spans and the `RingLinked` event of a ring that has been rebuilt and is ready to train."""
-        output, membership = self._output, self._membership
+        output = self._output
+        membership = self._membership
         self.awaits_first_commit = True
         if membership.bypassed:
             self.stalled()  # This ensures that its first commit is reported.
             return
-        start, connected, trace = self._connect_start, self._connect_end, self._trace
+        start = self._connect_start
+        connected = self._connect_end
+        trace = self._trace
         if self._last_break is not None:
-            output.emit(op.RecordSpan("ring.broken", self._last_break[0], start, trace, error=self._last_break[1]))
+            output.emit(
+                op.RecordSpan(
+                    "ring.broken", self._last_break[0], start, trace, error=self._last_break[1]
+                )
+            )
             self._last_break = None
         size = {"generation": membership.generation, "members": len(membership.ring)}
         output.emit(op.RecordSpan("ring.link", start, connected, trace, size))
@@ -77,22 +94,41 @@ class RecoveryReporter:
         output.publish(linked, trace)
 
     def committed(self, commit: Committed, start: float, *, publish: bool) -> None:
-        """Report the first step that a rebuilt ring commits. With `publish`, also publish the recovery time."""
-        output, bypassed = self._output, self._membership.bypassed
+        """Report the first step that a rebuilt ring commits.
+
+        With `publish`, also publish the recovery time.
+        """
+        output = self._output
+        bypassed = self._membership.bypassed
         if self.awaits_first_commit:
             self.awaits_first_commit = False
             attributes = {"step": commit.step, "computed_again": commit.computed_again}
-            output.emit(op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes))
+            output.emit(
+                op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes)
+            )
         if self._stalled_since is None:
             return
-        seconds, self._stalled_since = output.now - self._stalled_since, None
-        worker, generation, step = self._worker, commit.generation, commit.step
+        seconds = output.now - self._stalled_since
+        self._stalled_since = None
+        worker = self._worker
+        generation = commit.generation
+        step = commit.step
         if publish and bypassed:
             output.publish(
-                RingRepaired(worker=worker, generation=generation, without=bypassed, step=step, seconds=seconds)
+                RingRepaired(
+                    worker=worker,
+                    generation=generation,
+                    without=bypassed,
+                    step=step,
+                    seconds=seconds,
+                )
             )
         elif publish:
             recovered = RingRecovered(
-                worker=worker, generation=generation, step=step, seconds=seconds, computed_again=commit.computed_again
+                worker=worker,
+                generation=generation,
+                step=step,
+                seconds=seconds,
+                computed_again=commit.computed_again,
             )
             output.publish(recovered, self._trace)

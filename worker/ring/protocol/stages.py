@@ -15,7 +15,10 @@ from .verification import WeightsCheck
 
 
 class Stage(enum.Enum):
-    """The states of the ring thread. A failed or canceled operation returns to `IDLE` from any state."""
+    """The states of the ring thread.
+
+    A failed or canceled operation returns to `IDLE` from any state.
+    """
 
     IDLE = enum.auto()  # Waiting for a running generation that includes this worker.
     JOINING = enum.auto()  # Reading the rest of the catch-up stream.
@@ -36,10 +39,18 @@ class Stage(enum.Enum):
 
 
 class Stages:
-    """The current stage of the ring thread. It handles the failure of an operation in the same way for all stages."""
+    """The current stage of the ring thread.
+
+    It handles the failure of an operation in the same way for all stages.
+    """
 
     def __init__(
-        self, output: Output, membership: Membership, log: StepLog, weights: WeightsCheck, reporter: RecoveryReporter
+        self,
+        output: Output,
+        membership: Membership,
+        log: StepLog,
+        weights: WeightsCheck,
+        reporter: RecoveryReporter,
     ) -> None:
         self.current = Stage.IDLE
         self._output = output
@@ -71,7 +82,8 @@ class Stages:
 
     def on_link_failed(self, failure: ev.LinkFailed) -> None:
         """End the ring. Report the failure, unless a membership change explains it."""
-        if failure.orderly and self._log.training_finished:  # The neighbor has seen that all final states agree.
+        # The neighbor has seen that all final states agree.
+        if failure.orderly and self._log.training_finished:
             self.end_ring()
             self.current = Stage.CLOSING
             return
@@ -82,9 +94,12 @@ class Stages:
         self.end_ring()
 
     def _report_broken_link(self, failure: ev.LinkFailed) -> None:
-        membership, mismatch = self._membership, self._weights.mismatch
+        membership = self._membership
+        mismatch = self._weights.mismatch
         if mismatch or failure.invalidated:  # This worker has aborted the link itself.
-            failure = ev.LinkFailed(failure.side, mismatch or failure.invalidated, diverged=bool(mismatch))
+            failure = ev.LinkFailed(
+                failure.side, mismatch or failure.invalidated, diverged=bool(mismatch)
+            )
         elif failure.send_error:
             failure = ev.LinkFailed("next", failure.send_error)
         peer = membership.neighbor(-1 if failure.side == "previous" else 1)

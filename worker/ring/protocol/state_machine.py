@@ -7,8 +7,8 @@ A driver calls it under one lock, and passes in the current time:
     protocol.next_operation(now)    # Get the ring thread's next operation. If None, wait for `Wake`.
     protocol.take_effects()         # Collect the side effects after each of the calls above.
 
-This module assembles the parts, and routes events and stages to them. Each part changes only its own attributes.
-docs/design/ring-protocol.md describes the parts, the stages and the invariants.
+This module assembles the parts, and routes events and stages to them. Each part changes only its
+own attributes. docs/design/ring-protocol.md describes the parts, the stages and the invariants.
 """
 
 from __future__ import annotations
@@ -57,14 +57,23 @@ _QUIET_EVENTS = frozenset(
         ev.StepStarted,
     }
 )
-"""The events that cannot unblock a thread, or whose handlers decide whether to wake the waiting threads."""
+"""The events that cannot unblock a thread, or whose handlers decide whether to wake the waiting
+threads.
+"""
 
 
 class RingProtocol:
     """The state machine that decides what one worker does next: compute, all-reduce, recover, sync or leave."""
 
     def __init__(
-        self, config: Config, data: DataQueries, shape: Shape, *, incarnation: int, total: int, now: float
+        self,
+        config: Config,
+        data: DataQueries,
+        shape: Shape,
+        *,
+        incarnation: int,
+        total: int,
+        now: float,
     ) -> None:
         # Each part uses only the parts before it.
         self.config = config
@@ -73,14 +82,23 @@ class RingProtocol:
         self.reporter = reporter = RecoveryReporter(config.worker, output, membership)
         self.log = log = StepLog(config.worker, data, output, membership, shape=shape, total=total)
         self.weights = weights = WeightsCheck(enabled=config.verify_weights)
-        self.audit = audit = AuditState(log, data, enabled=config.verify_weights and not config.alone)
+        self.audit = audit = AuditState(
+            log, data, enabled=config.verify_weights and not config.alone
+        )
         self.stages = stages = Stages(output, membership, log, weights, reporter)
         self.joining = joining = Joining(output, log, weights, audit)
         self.source = StateSource()
         self.checkpoints = CheckpointRequests(config.checkpoints, config.grace, now)
         self.leaving = leaving = Leaving(output, membership, log, joining, self.checkpoints)
         self.divergence = Divergence(
-            config, output, membership=membership, log=log, stages=stages, joining=joining, weights=weights, audit=audit
+            config,
+            output,
+            membership=membership,
+            log=log,
+            stages=stages,
+            joining=joining,
+            weights=weights,
+            audit=audit,
         )
         self.stepping = Stepping(
             config,
@@ -129,7 +147,10 @@ class RingProtocol:
         return self.output.take()
 
     def next_task(self, now: float) -> tasks.Task | None:
-        """Assign the training thread's next task. Returns None if the thread must wait, or must raise the error."""
+        """Assign the training thread's next task.
+
+        Returns None if the thread must wait, or must raise the error.
+        """
         output = self.output
         output.now = now
         task = self._select_task() if output.error is None else None
@@ -159,12 +180,17 @@ class RingProtocol:
     @property
     def poll_interval(self) -> float | None:
         """Seconds after which the idle ring thread must recheck a leaving worker's deadline, or None for no limit."""
-        return _LEAVE_POLL_INTERVAL if self.leaving.reason and self.stages.current is Stage.IDLE else None
+        return (
+            _LEAVE_POLL_INTERVAL
+            if self.leaving.reason and self.stages.current is Stage.IDLE
+            else None
+        )
 
     # ------------------------------------------------------------------------------------------------------ Routing
 
     def _select_task(self) -> tasks.Task | None:
-        joining, exit_reason = self.joining, self.leaving.exit_reason
+        joining = self.joining
+        exit_reason = self.leaving.exit_reason
         if self.membership.evicted and not exit_reason:
             self.membership.start_incarnation()
             return tasks.Rejoin(joining.last_step, joining.has_state)
@@ -249,7 +275,8 @@ class RingProtocol:
 
     def _idle(self) -> op.Operation | None:
         """React to the latest membership: connect to its ring, catch up with it as a joining worker, or exit."""
-        membership, world = self.membership, self.membership.world
+        membership = self.membership
+        world = self.membership.world
         if membership.closed:
             self.stages.enter(Stage.STOPPED)
             return None
@@ -270,10 +297,15 @@ class RingProtocol:
 
     def _stay_outside(self, world: WorldChanged) -> op.StartCatchUp | None:
         if self.membership.stay_outside(world):
-            # The training thread has to request the return, so that a script that hangs is not admitted again.
+            # The training thread has to request the return, so that a script that hangs is not
+            # admitted again.
             self.joining.doubt_state()
             self.output.wake()
-        if self.membership.member_of(world) is not None or self.membership.evicted or not world.members:
+        if (
+            self.membership.member_of(world) is not None
+            or self.membership.evicted
+            or not world.members
+        ):
             return None
         return self.joining.start_catching_up(world)
 
@@ -283,7 +315,10 @@ class RingProtocol:
         if not self.membership.is_new(event.world):
             return
         self.reporter.membership_changed(event.trace)
-        if self.membership.receive(event.world, is_training=self.stages.is_training) and self.membership.generation:
+        if (
+            self.membership.receive(event.world, is_training=self.stages.is_training)
+            and self.membership.generation
+        ):
             self.reporter.stalled()
 
     def _on_deaths_reported(self, event: ev.DeathsReported) -> None:
@@ -301,7 +336,8 @@ class RingProtocol:
 
     def _on_catch_up_result_received(self, event: ev.CatchUpResultReceived) -> None:
         try:
-            if not self.leaving.left_loop:  # After a `break`, the worker leaves when it sees a further result.
+            # After a `break`, the worker leaves when it sees a further result.
+            if not self.leaving.left_loop:
                 self.log.check_can_reach(event.result.commit.step + 1)
         except StaleGeneration as error:
             self.output.fail(error)
@@ -311,4 +347,5 @@ class RingProtocol:
 
     def _on_loop_left(self, _: ev.LoopLeft) -> None:
         self.leaving.leave_loop()
-        self.audit.enabled = False  # This worker's slots will be empty, so there is nothing to compare.
+        # This worker's slots will be empty, so there is nothing to compare.
+        self.audit.enabled = False

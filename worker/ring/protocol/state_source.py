@@ -6,7 +6,9 @@ from . import events as ev
 from .tasks import CopyRequest
 
 RECONNECT_GRACE = 10.0
-"""Seconds for which a joining worker still counts as syncing after its catch-up stream was interrupted."""
+"""Seconds for which a joining worker still counts as syncing after its catch-up stream was
+interrupted.
+"""
 
 
 class StateSource:
@@ -53,5 +55,6 @@ class StateSource:
         """Answer the requests that waited for the copy with its error."""
         for request in self.requests:
             if request.started:
-                request.error, request.permanent = event.error, event.permanent
+                request.error = event.error
+                request.permanent = event.permanent
         self.requests = [request for request in self.requests if not request.error]

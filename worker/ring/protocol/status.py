@@ -54,7 +54,10 @@ class Status:
 
     @property
     def interrupted(self) -> bool:
-        """Whether a membership change or a shutdown has interrupted the current ring. The lock need not be held."""
+        """Whether a membership change or a shutdown has interrupted the current ring.
+
+        The lock need not be held.
+        """
         return self._protocol.membership.interrupted
 
     @property
@@ -196,7 +199,8 @@ class Status:
     def can_serve_catch_up(self) -> bool:
         """Whether this worker may stream results to a joining worker.
 
-        A worker that is catching up itself may not, because two such workers could wait for each other forever.
+        A worker that is catching up itself may not, because two such workers could wait for each
+        other forever.
         """
         joining = self._protocol.joining
         return joining.has_state and not (joining.syncing or joining.catching_up or self.closed)
@@ -206,11 +210,17 @@ class Status:
         return self._protocol.log.data.used_slots(step)
 
     def slots_of(self, step: int) -> list[int]:
-        """Return the indices of this worker's nonempty micro-batches in `step`. The lock need not be held."""
+        """Return the indices of this worker's nonempty micro-batches in `step`.
+
+        The lock need not be held.
+        """
         return self._protocol.log.slots_of(step)
 
     def digests(self, step: int) -> tuple[int, int]:
-        """Return the digests of the weights and of the optimizer state in `step`. A missing digest is 0."""
+        """Return the digests of the weights and of the optimizer state in `step`.
+
+        A missing digest is 0.
+        """
         return self._protocol.weights.digest_of(step), self._protocol.weights.state
 
     def remaining_grace(self, now: float) -> float:
@@ -223,5 +233,11 @@ class Status:
         world = membership.world
         if world is None or world.status == "finished":
             world = membership.ring_world
-        present = {(one.worker, one.incarnation) for one in world.members if one.worker not in membership.dead}
-        return [one for one in membership.ring_world.members if (one.worker, one.incarnation) in present]
+        present = {
+            (one.worker, one.incarnation)
+            for one in world.members
+            if one.worker not in membership.dead
+        }
+        return [
+            one for one in membership.ring_world.members if (one.worker, one.incarnation) in present
+        ]

@@ -19,26 +19,42 @@ from .verification import DataQueries
 
 
 class StepLog:
-    """The position of one worker in the sequence of steps. It owns the buffers of the results and of the slots."""
+    """The position of one worker in the sequence of steps.
+
+    It owns the buffers of the results and of the slots.
+    """
 
     def __init__(
-        self, worker: str, data: DataQueries, output: Output, membership: Membership, *, shape: Shape, total: int
+        self,
+        worker: str,
+        data: DataQueries,
+        output: Output,
+        membership: Membership,
+        *,
+        shape: Shape,
+        total: int,
     ) -> None:
         self.worker = worker
         self.data = data
-        self.step = 0  # The step in progress. This worker has the results of all earlier steps that it needs.
-        self.training_step: int | None = None  # The training thread's step, or None before it has a state.
+        # The step in progress. This worker has the results of all earlier steps that it needs.
+        self.step = 0
+        # The training thread's step, or None before it has a state.
+        self.training_step: int | None = None
         self.total = total  # The run ends with the state before this step.
-        self.ended_by: frozenset[str] = frozenset()  # The workers whose scripts have ended the run early.
+        # The workers whose scripts have ended the run early.
+        self.ended_by: frozenset[str] = frozenset()
         self.data_exhausted = False
-        self.interrupted = False  # The ring ends at `total` only because its workers were asked to leave.
+        # The ring ends at `total` only because its workers were asked to leave.
+        self.interrupted = False
         self.chain = 0  # The rolling hash of all results before `step`.
         self.owners: tuple[Range, ...] = ()  # The slot assignment of `step`.
         self.shape = shape  # The shape of the latest result.
         self.slot_shape = shape  # The shape of the slots that the training thread computes.
-        self.computed: dict[int, SlotSum] = {}  # This worker's finished slots of `step`, and the sum that has each.
+        # This worker's finished slots of `step`, and the sum that has each.
+        self.computed: dict[int, SlotSum] = {}
         self.notes: dict[int, SlotNote] = {}
-        self.results: dict[int, Result] = {}  # The results that are not applied yet, and always the latest one.
+        # The results that are not applied yet, and always the latest one.
+        self.results: dict[int, Result] = {}
         self._output = output
         self._membership = membership
         self._plan: Plan | None = None
@@ -56,7 +72,11 @@ class StepLog:
     @property
     def plan(self) -> Plan | None:
         """The latest assignment that the shards service has proposed for the current generation."""
-        return self._plan if self._plan is not None and self._plan.generation == self.generation else None
+        return (
+            self._plan
+            if self._plan is not None and self._plan.generation == self.generation
+            else None
+        )
 
     @property
     def training_finished(self) -> bool:
@@ -64,15 +84,25 @@ class StepLog:
         return self.training_step is not None and self.training_step >= self.total
 
     def slots_of(self, step: int) -> list[int]:
-        """Return the indices of this worker's nonempty micro-batches in `step`. The lock need not be held."""
+        """Return the indices of this worker's nonempty micro-batches in `step`.
+
+        The lock need not be held.
+        """
         used = self.data.used_slots(step)
-        return [slot for r in self.owners if r.worker == self.worker for slot in range(r.first, min(r.end, used))]
+        return [
+            slot
+            for r in self.owners
+            if r.worker == self.worker
+            for slot in range(r.first, min(r.end, used))
+        ]
 
     def own_slots(self) -> list[int]:
         """Return the indices of this worker's nonempty micro-batches in the current step, in order."""
-        step, owners, slots = self._own_slots  # The result is cached, because each step needs it about ten times.
+        # The result is cached, because each step needs it about ten times.
+        step, owners, slots = self._own_slots
         if step != self.step or owners is not self.owners:
-            step, owners = self.step, self.owners
+            step = self.step
+            owners = self.owners
             slots = self.slots_of(step)
             self._own_slots = step, owners, slots
         return slots
@@ -89,7 +119,8 @@ class StepLog:
 
     def on_plan_received(self, event: ev.PlanReceived) -> None:
         """Keep an assignment from the shards service if it is the latest."""
-        plan, known = event.plan, self._plan
+        plan = event.plan
+        known = self._plan
         if known is None or (plan.generation, plan.version) > (known.generation, known.version):
             self._plan = plan
 
@@ -107,12 +138,16 @@ class StepLog:
         return Compute(self.step, slot, slot in self._orphans)
 
     def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
-        """Store a sum of slots, or release it if it is not `valid` or not needed. Returns whether it was stored."""
+        """Store a sum of slots, or release it if it is not `valid` or not needed.
+
+        Returns whether it was stored.
+        """
         slots = event.sum.slots
         self._computing.difference_update(slots)
         missing = set(self.own_slots()) - self.computed.keys()
         if event.step != self.step or not missing.issuperset(slots) or not valid:
-            # A recovery has made some of these slots obsolete. A sum cannot be divided, so the others are recomputed.
+            # A recovery has made some of these slots obsolete. A sum cannot be divided, so the
+            # others are recomputed.
             self._output.emit(op.ReleaseBuffers((event.sum.buffer,)))
             return False
         self.computed |= dict.fromkeys(slots, event.sum)
@@ -125,10 +160,13 @@ class StepLog:
         if step != self.step:
             self.release_slots()
             self._computing.clear()
-        self.step, self.owners = step, owners
+        self.step = step
+        self.owners = owners
         own = set(self.own_slots())
         self._orphans = own - before if before else set()
-        self._release_sums([item for item in self.computed.values() if not own.issuperset(item.slots)])
+        self._release_sums(
+            [item for item in self.computed.values() if not own.issuperset(item.slots)]
+        )
 
     def clear_assignment(self) -> None:
         """Stop computing slots until the next assignment."""
@@ -153,17 +191,21 @@ class StepLog:
         """Store the result of a committed step, and advance to the next step."""
         commit = result.commit
         self.results[commit.step] = result
-        self.step, self.chain, self.shape = commit.step + 1, commit.chain, result.shape
+        self.step = commit.step + 1
+        self.chain = commit.chain
+        self.shape = result.shape
         self.owners = commit.decision.owners
         if commit.decision.stop and self.step < self.total:
-            self.total, self.interrupted = self.step, True
+            self.total = self.step
+            self.interrupted = True
         self._orphans.clear()
         self.release_slots()
         self.release_applied_results()
 
     def move_to(self, step: int, chain: int) -> None:
         """Continue from a state that was restored or received, and not reached through results."""
-        self.step, self.chain = step, chain
+        self.step = step
+        self.chain = chain
 
     def restart_at(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
         """Forget all slots and results, and queue the results from `step` on."""
@@ -199,18 +241,23 @@ class StepLog:
 
     def end_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run with the state before `step`, because workers have left the loop or were asked to leave."""
-        self.total, self.ended_by, self.interrupted = step, ended_by, interrupted
-        if self.step >= step:  # A worker that lacks the last result may still need its slots of that step.
+        self.total = step
+        self.ended_by = ended_by
+        self.interrupted = interrupted
+        # A worker that lacks the last result may still need its slots of that step.
+        if self.step >= step:
             self.release_slots()
 
     def check_can_reach(self, step: int) -> None:
         """Raise `StaleGeneration` if the ring is at `step`, although this worker has agreed to end earlier."""
         if (self.ended_by or self.interrupted) and self.total < step:
             raise StaleGeneration(
-                f"this worker stopped training after step {self.total - 1}, but the other workers have continued",
+                f"this worker stopped training after step {self.total - 1}, but the other workers "
+                "have continued",
                 hint="its agent restarts it, so that it can join them",
             )
 
     def on_data_exhausted(self, event: ev.DataExhausted) -> None:
         """End the run, because the data stream has ended."""
-        self.total, self.data_exhausted = min(self.total, event.step), True
+        self.total = min(self.total, event.step)
+        self.data_exhausted = True

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from reknit.network.reduction.block_sum import SlotSum
-from reknit.worker.ring.collective.step_agreement import NEVER, Committed, StepDecision, StepRequests
+from reknit.worker.ring.collective.step_agreement import (
+    NEVER,
+    Committed,
+    StepDecision,
+    StepRequests,
+)
 
 from . import events as ev
 from . import instructions as op
@@ -57,21 +62,28 @@ class Stepping:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        self._all_reduce = op.AllReduce(0, 0, (), (), log.shape, 0, announce_shape=False)  # The latest one.
+        # The latest one.
+        self._all_reduce = op.AllReduce(0, 0, (), (), log.shape, 0, announce_shape=False)
         self._all_reduce_start = 0.0
-        self._up_to_date: frozenset[str] = frozenset()  # The members that had the state in the latest handshake.
-        self._recomputed = 0  # The number of slots of the step in progress that changed owners in the recovery.
+        # The members that had the state in the latest handshake.
+        self._up_to_date: frozenset[str] = frozenset()
+        # The number of slots of the step in progress that changed owners in the recovery.
+        self._recomputed = 0
         self._switch_to = 0
 
     def start(self, plan: RecoveryPlan) -> None:
         """Start to train in a ring that has recovered."""
-        self._up_to_date, self._recomputed = plan.up_to_date, plan.orphans
+        self._up_to_date = plan.up_to_date
+        self._recomputed = plan.orphans
         self._stages.enter(Stage.REDUCING)
 
     # ---------------------------------------------------------------------------------------------- Training thread
 
     def task(self, step: int, *, finished: bool) -> tasks.Task | None:
-        """Return the next task of a training thread that is at `step`. `finished` means that the run is complete."""
+        """Return the next task of a training thread that is at `step`.
+
+        `finished` means that the run is complete.
+        """
         log = self._log
         if self._source.is_copy_due(step):
             return tasks.Copy(step)
@@ -84,7 +96,11 @@ class Stepping:
             return tasks.Leave(self._leaving.exit_reason)
         if step == log.total and finished:
             return tasks.Done()
-        return self._slot_task() if step == log.step < log.total and not self._weights.requested else None
+        return (
+            self._slot_task()
+            if step == log.step < log.total and not self._weights.requested
+            else None
+        )
 
     def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
         if not self._divergence.check_weights(step, result):
@@ -100,13 +116,17 @@ class Stepping:
         return None if slot is None else tasks.Audit(self._log.step, slot)
 
     def _needs_digest(self, step: int, result: Result | None) -> bool:
-        weights, log = self._weights, self._log
+        weights = self._weights
+        log = self._log
         if not weights.enabled or weights.step == step:
             return False
         if result is not None:
             return result.commit.decision.weights != 0
-        # The digest follows the last slot, so that it also detects a change of the weights between two slots.
-        return step == log.step and (weights.requested or (log.free_slot() is None and self._audit.next_slot() is None))
+        # The digest follows the last slot, so that it also detects a change of the weights between
+        # two slots.
+        return step == log.step and (
+            weights.requested or (log.free_slot() is None and self._audit.next_slot() is None)
+        )
 
     def on_step_started(self, event: ev.StepStarted) -> None:
         """Record the training thread's step."""
@@ -114,7 +134,8 @@ class Stepping:
         log.move_training_to(event.step)
         if not self._joining.syncing:
             log.release_applied_results()
-        # Usually the all-reduce now waits for this worker's slots. Waking its thread would only take the CPU from them.
+        # Usually the all-reduce now waits for this worker's slots. Waking its thread would only
+        # take the CPU from them.
         is_reducing = self._stages.current is Stage.REDUCING
         if not (is_reducing and event.step == log.step and log.own_slots() and not log.computed):
             self._output.wake()
@@ -129,22 +150,32 @@ class Stepping:
 
     def reducing(self) -> op.AllReduce | None:
         """Start the all-reduce of the step in progress, unless the run is complete."""
-        log, membership = self._log, self._membership
+        log = self._log
+        membership = self._membership
         if log.step >= log.total:
             self._stages.enter(Stage.FINISHING)
             membership.activate_pending_world()
             return None
         first = self._reporter.awaits_first_commit
         self._all_reduce = op.AllReduce(
-            log.step, membership.generation, membership.ring, log.owners, log.shape, log.chain, announce_shape=first
+            log.step,
+            membership.generation,
+            membership.ring,
+            log.owners,
+            log.shape,
+            log.chain,
+            announce_shape=first,
         )
         self._all_reduce_start = self._output.now
         return self._all_reduce
 
     def computed_slots(self) -> list[SlotSum] | None:
         """Return the gradient sums of this worker's micro-batches in order, or None until all are computed."""
-        slots, computed = self._log.own_slots(), self._log.computed
-        if slots and not (self._joining.training_at_step and all(slot in computed for slot in slots)):
+        slots = self._log.own_slots()
+        computed = self._log.computed
+        if slots and not (
+            self._joining.training_at_step and all(slot in computed for slot in slots)
+        ):
             return None
         return list(dict.fromkeys(computed[slot] for slot in slots))
 
@@ -155,22 +186,28 @@ class Stepping:
 
     def requests(self, observed: ev.Observations) -> StepRequests:
         """Return this worker's contribution to the control message of the all-reduce in progress."""
-        log, leaving, now = self._log, self._leaving, self._output.now
+        log = self._log
+        leaving = self._leaving
+        now = self._output.now
         has_slots = bool(log.own_slots())
         weights = (self._joining.weights_digest() or 0) if has_slots else 0
-        left_loop = leaving.left_loop and has_slots  # The step lacks nothing if a worker without slots has left.
+        # The step lacks nothing if a worker without slots has left.
+        left_loop = leaving.left_loop and has_slots
         pending_world = self._membership.pending_world
         return StepRequests(
             plan=log.plan,
             leaving=leaving.requests(),
-            saving=self._checkpoints.status(now, log.step, observed.saving, training_step=log.training_step),
+            saving=self._checkpoints.status(
+                now, log.step, observed.saving, training_step=log.training_step
+            ),
             ledger=observed.ledger_stored,
             chain=log.chain,
             weights=weights,
             state=self._weights.state if weights else 0,
             notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
             switch=pending_world.generation if pending_world is not None else 0,
-            has_joining_worker=self._source.is_needed(observed, now, log.step) and not self._checkpoints.is_urgent(now),
+            has_joining_worker=self._source.is_needed(observed, now, log.step)
+            and not self._checkpoints.is_urgent(now),
             stopping=leaving.stopping,
             attempts=self._audit.report(),
             reference=self._audit.reference(),
@@ -181,7 +218,10 @@ class Stepping:
         )
 
     def decide(self, requests: StepRequests) -> StepDecision:
-        """Turn the merged requests of all workers into this step's decision. The last active worker calls this."""
+        """Turn the merged requests of all workers into this step's decision.
+
+        The last active worker calls this.
+        """
         current = self._all_reduce
         return recovery_plan.decide_step(
             requests,
@@ -196,22 +236,30 @@ class Stepping:
 
     def on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
         """Commit the step, or prepare its repetition."""
-        decision, step, owners = event.decision, self._all_reduce.step, self._all_reduce.owners
+        decision = event.decision
+        step = self._all_reduce.step
+        owners = self._all_reduce.owners
         if not decision.audit.commits:
             self._divergence.handle_failed_audit(step, decision.audit)
             return
         if decision.ends_run:
-            self.end_run_before(step, decision.left_loop, interrupted=decision.left_loop <= decision.leaving)
+            self.end_run_before(
+                step, decision.left_loop, interrupted=decision.left_loop <= decision.leaving
+            )
             return
         if decision.left_loop:
             self._log.assign(step, decision.owners)
             self._leaving.continue_without(decision.left_loop)
             return
         self._divergence.handle_passed_audit(step, decision.audit)
-        recomputed, self._recomputed = self._recomputed, 0
-        generation, bypassed = self._membership.generation, len(self._membership.bypassed)
+        recomputed = self._recomputed
+        self._recomputed = 0
+        generation = self._membership.generation
+        bypassed = len(self._membership.bypassed)
         committed = Committed(step, generation, owners, decision, event.chain, recomputed, bypassed)
-        result = Result(event.buffer, committed, event.shape, event.link, event.ticket, event.on_device)
+        result = Result(
+            event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
+        )
         is_first = owners[0].worker == self._config.worker
         self.commit(result, publish=is_first)
         self._reporter.committed(committed, self._all_reduce_start, publish=is_first)
@@ -222,7 +270,8 @@ class Stepping:
 
     def commit(self, result: Result, *, publish: bool) -> None:
         """Store the all-reduce result of a committed step, and advance to the next step."""
-        commit, decision = result.commit, result.commit.decision
+        commit = result.commit
+        decision = result.commit.decision
         self._checkpoints.follow(self._output.now, commit)
         if sum(note.ended and note.last for _, note in decision.lanes) == self._config.slots:
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
@@ -231,7 +280,8 @@ class Stepping:
         self._audit.follow(commit)
         self._output.emit(op.Commit(result, publish))
         if publish and decision.checkpoint:
-            self._output.emit(op.FlushLedger())  # The event log should have the records of all saved steps.
+            # The event log should have the records of all saved steps.
+            self._output.emit(op.FlushLedger())
         self._leaving.follow(commit)
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
@@ -248,6 +298,7 @@ class Stepping:
 
     def switching(self) -> None:
         """End the ring once the generation that the members have agreed on has arrived."""
-        # A member without slots takes no part in the agreement, so it may not have received the generation yet.
+        # A member without slots takes no part in the agreement, so it may not have received the
+        # generation yet.
         if self._membership.interrupted or self._membership.latest_generation >= self._switch_to:
             self._stages.end_ring()

@@ -36,8 +36,8 @@ class Result:
     shape: Shape
     link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
     ticket: int = 0
-    # The bytes of the gradient sections, if the transport has left them on the device. They are only copied into
-    # `buffer` when a peer needs the result.
+    # The bytes of the gradient sections, if the transport has left them on the device. They are
+    # only copied into `buffer` when a peer needs the result.
     on_device: torch.Tensor | None = None
     downloaded: bool = False
     holds: int = 0  # The number of catch-up streams that still have to send the buffer.
@@ -46,7 +46,9 @@ class Result:
     @property
     def sending(self) -> bool:
         """Whether the result's buffer may still be in use for sending to a ring neighbor or a joining worker."""
-        return self.holds > 0 or (self.link is not None and not self.link.closed and self.link.done < self.ticket)
+        return self.holds > 0 or (
+            self.link is not None and not self.link.closed and self.link.done < self.ticket
+        )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
@@ -69,7 +71,8 @@ class CopyRequest:
     started: bool = False  # The training thread is making the copy.
     copy: StateCopy | None = None
     error: str = ""  # The reason why this worker cannot provide a copy.
-    permanent: bool = False  # The state cannot be serialized, so no other worker can provide a copy either.
+    # The state cannot be serialized, so no other worker can provide a copy either.
+    permanent: bool = False
 
 
 class Begin(msgspec.Struct, frozen=True):
@@ -79,7 +82,10 @@ class Begin(msgspec.Struct, frozen=True):
 
 
 class Compute(msgspec.Struct, frozen=True):
-    """Instructs the training thread to compute a micro-batch. `orphan` means that its owner has failed."""
+    """Instructs the training thread to compute a micro-batch.
+
+    `orphan` means that its owner has failed.
+    """
 
     step: int
     slot: int
@@ -87,7 +93,10 @@ class Compute(msgspec.Struct, frozen=True):
 
 
 class Audit(msgspec.Struct, frozen=True):
-    """Instructs the training thread to compute a micro-batch redundantly. The gradient is only compared."""
+    """Instructs the training thread to compute a micro-batch redundantly.
+
+    The gradient is only compared.
+    """
 
     step: int
     slot: int

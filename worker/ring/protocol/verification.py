@@ -1,9 +1,9 @@
 """Detects silent data corruption and identifies the faulty worker, using digests and redundant computation.
 
-Each worker hashes its weights after its last micro-batch of a step, and the step is committed only if all digests are
-equal. A worker that has no micro-batches compares its digest before it applies the all-reduce result. After a mismatch,
-`majority_vote` determines the correct state during recovery. For redundant computation, see
-``collective.redundant_computation``.
+Each worker hashes its weights after its last micro-batch of a step, and the step is committed only
+if all digests are equal. A worker that has no micro-batches compares its digest before it applies
+the all-reduce result. After a mismatch, `majority_vote` determines the correct state during
+recovery. For redundant computation, see ``collective.redundant_computation``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from reknit.worker.ring.collective.step_agreement import NEVER, Committed
 Subject = Literal["result", "weights", "state"]
 """What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors."""
 
-_SCRIPT_THRESHOLD = 5  # The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
+# The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
+_SCRIPT_THRESHOLD = 5
 _PLURAL: dict[Subject, str] = {"result": "results", "weights": "weights", "state": "states"}
 _DIFFERENT: dict[Subject, str] = {
     "result": "a different result",
@@ -33,8 +34,9 @@ _DIFFERENT: dict[Subject, str] = {
 }
 
 UPDATE_HINT = (
-    "the optimizer step and gradient clipping must give bitwise identical results on all workers; if the weights "
-    "differ repeatedly, use a single GPU or CPU model and call torch.use_deterministic_algorithms(True)"
+    "the optimizer step and gradient clipping must give bitwise identical results on all "
+    "workers; if the weights differ repeatedly, use a single GPU or CPU model and call "
+    "torch.use_deterministic_algorithms(True)"
 )
 """Explains the cause of different weights that neither a resync nor a restart removes."""
 
@@ -49,7 +51,8 @@ class Ballot:
 
     worker: str
     digest: int  # 0 if the member has not computed it.
-    verified: bool = True  # False if the member has received its state and has not compared it since.
+    # False if the member has received its state and has not compared it since.
+    verified: bool = True
     sketch: int = 0  # One byte from each of eight regions of the data, or 0 if unknown.
 
 
@@ -61,14 +64,17 @@ class Mismatch:
     what: Subject
     digest: int
     right: int  # The correct digest.
-    # The evidence. "majority": the member was outvoted. "script": it was outvoted, and its data differs almost
-    # everywhere, which indicates the script. "own": it found that a result had changed in its own memory.
+    # The evidence. "majority": the member was outvoted. "script": it was outvoted, and its data
+    # differs almost everywhere, which indicates the script. "own": it found that a result had
+    # changed in its own memory.
     by: Literal["majority", "own", "script"]
 
     def describe(self, step: int) -> str:
         """Describe the mismatch for a log message."""
         if self.by == "own":
-            return f"{self.worker} detected corruption of its own {_PLURAL[self.what]} in step {step}"
+            return (
+                f"{self.worker} detected corruption of its own {_PLURAL[self.what]} in step {step}"
+            )
         cause = ", caused by its script" if self.by == "script" else ""
         return f"{self.worker} had {_DIFFERENT[self.what]} than the majority in step {step}{cause}"
 
@@ -79,15 +85,17 @@ class VoteResult:
 
     right: int = 0  # The correct digest, or 0 if it is not known.
     wrong: tuple[Mismatch, ...] = ()
-    need_digest: tuple[str, ...] = ()  # If not empty, the vote is undecided until these members have voted.
+    # If not empty, the vote is undecided until these members have voted.
+    need_digest: tuple[str, ...] = ()
 
 
 def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteResult:
     """Find the state digest that more than half of the workers agree on, and the workers that disagree.
 
-    A worker whose state was copied from a peer and not verified since is not an independent voter. Such workers with
-    the same digest count as one voter, and they do not count at all if a verified worker has that digest. `what` and
-    `where` describe the compared data in the results and in the error message.
+    A worker whose state was copied from a peer and not verified since is not an independent voter.
+    Such workers with the same digest count as one voter, and they do not count at all if a verified
+    worker has that digest. `what` and `where` describe the compared data in the results and in the
+    error message.
 
     Raises:
         Diverged: The digests differ, all workers have voted, and there is no majority.
@@ -105,12 +113,19 @@ def majority_vote(what: Subject, where: str, ballots: Sequence[Ballot]) -> VoteR
             return VoteResult(need_digest=missing)
         votes = ", ".join(f"{b.worker} {b.digest:016x}" for b in ballots if b.digest)
         raise Diverged(
-            f"the workers have different {_PLURAL[what]} {where}, and there is no majority ({votes})",
-            hint=f"the step was not committed, and the run resumes from its latest checkpoint; {UPDATE_HINT}",
+            f"the workers have different {_PLURAL[what]} {where}, and there is no majority "
+            f"({votes})",
+            hint=(
+                "the step was not committed, and the run resumes from its latest checkpoint; "
+                f"{UPDATE_HINT}"
+            ),
         )
     outvoted = [b for b in ballots if b.digest not in (0, right)]
     return VoteResult(
-        right, tuple(Mismatch(b.worker, what, b.digest, right, _cause(b, right, ballots)) for b in outvoted)
+        right,
+        tuple(
+            Mismatch(b.worker, what, b.digest, right, _cause(b, right, ballots)) for b in outvoted
+        ),
     )
 
 
@@ -124,7 +139,9 @@ def find_minority(what: Subject, where: str, ballots: Sequence[Ballot]) -> tuple
 
 def _cause(wrong: Ballot, right: int, ballots: Sequence[Ballot]) -> Literal["majority", "script"]:
     expected = next((b.sketch for b in ballots if b.digest == right and b.sketch), 0)
-    differing = sum(a != b for a, b in zip(wrong.sketch.to_bytes(8), expected.to_bytes(8), strict=True))
+    differing = sum(
+        a != b for a, b in zip(wrong.sketch.to_bytes(8), expected.to_bytes(8), strict=True)
+    )
     return "script" if wrong.sketch and expected and differing >= _SCRIPT_THRESHOLD else "majority"
 
 
@@ -139,12 +156,17 @@ class WeightsCheck:
     step: int = -1  # The step that the digest belongs to, or -1 if there is no valid digest.
     digest: int = 0  # The digest of the parameters and buffers.
     sketch: int = 0  # See `WeightsDigest.sketch`.
-    state: int = 0  # The digest of the optimizers' tensors. It is only taken at checkpoints and after the last step.
+    # The digest of the optimizers' tensors. It is only taken at checkpoints and after the last
+    # step.
+    state: int = 0
     verified: bool = True  # See `Ballot`.
-    requested: bool = False  # The handshake waits for a digest, which must be taken before the next slot.
-    mismatch: str = ""  # Describes a mismatch that this worker has detected itself, until it starts to resync.
+    # The handshake waits for a digest, which must be taken before the next slot.
+    requested: bool = False
+    # Describes a mismatch that this worker has detected itself, until it starts to resync.
+    mismatch: str = ""
     corrupted: bool = False  # The weights are known to be wrong, and no state was received since.
-    self_detected: int = 0  # How often this worker has found that its weights differ from the agreed ones.
+    # How often this worker has found that its weights differ from the agreed ones.
+    self_detected: int = 0
     script_mismatches: int = 0  # How often a mismatch was attributed to this worker's script.
 
     def digest_of(self, step: int) -> int:
@@ -153,27 +175,38 @@ class WeightsCheck:
 
     def record(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
         """Store the digests of the weights and of the optimizer state that were computed in `step`."""
-        self.step, self.digest, self.state, self.sketch = step, digest, state, sketch
+        self.step = step
+        self.digest = digest
+        self.state = state
+        self.sketch = sketch
 
     def invalidate(self) -> None:
         """Discard the stored digest of the weights, so that the training thread computes a new one."""
-        self.step, self.digest, self.state = -1, 0, 0
+        self.step = -1
+        self.digest = 0
+        self.state = 0
 
     def reset_for_sync(self) -> None:
         """Discard the digest and mark the weights as unverified, because a peer's weights will replace them."""
         self.invalidate()
-        self.verified, self.mismatch = False, ""
+        self.verified = False
+        self.mismatch = ""
 
     def record_corruption(self, reason: str, mismatch: Mismatch) -> None:
         """Record that this worker has detected corruption in its own weights or in a stored all-reduce result."""
-        self.mismatch, self.corrupted = reason, True
+        self.mismatch = reason
+        self.corrupted = True
         if mismatch.what == "weights":
-            # No vote classifies this mismatch. If it recurs after a resync, the worker must be evicted eventually.
+            # No vote classifies this mismatch. If it recurs after a resync, the worker must be
+            # evicted eventually.
             self.self_detected += 1
             self.script_mismatches += self.self_detected > 1
 
     def compare(self, step: int, agreed: int) -> bool:
-        """Return False if this worker's weight digest differs from `agreed`. Unknown digests count as equal."""
+        """Return False if this worker's weight digest differs from `agreed`.
+
+        Unknown digests count as equal.
+        """
         own = self.digest_of(step)
         if not agreed or not own:
             return True
@@ -188,9 +221,12 @@ class DataQueries(NamedTuple):
     """The callbacks through which the ring protocol obtains information about the training data."""
 
     used_slots: Callable[[int], int]  # The number of slots of a step that contain samples.
-    samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()  # The sample IDs, for error messages.
-    order: Callable[[int], tuple[int, int] | None] = lambda _step: None  # The epoch and its custom sampler's digest.
-    auditable: Callable[[int], bool] = lambda _step: True  # Whether other workers' slots of a step are cheap to fetch.
+    # The sample IDs, for error messages.
+    samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()
+    # The epoch and its custom sampler's digest.
+    order: Callable[[int], tuple[int, int] | None] = lambda _step: None
+    # Whether other workers' slots of a step are cheap to fetch.
+    auditable: Callable[[int], bool] = lambda _step: True
 
 
 class StepView(Protocol):
@@ -214,14 +250,19 @@ class AuditState:
 
     def __init__(self, view: StepView, data: DataQueries, *, enabled: bool) -> None:
         self.enabled = enabled
-        self.unproven = False  # This worker has received its state, and none of its slots was compared since.
-        self.start_step = NEVER  # The first step of the worker that has computed slots for the shortest time.
+        # This worker has received its state, and none of its slots was compared since.
+        self.unproven = False
+        # The first step of the worker that has computed slots for the shortest time.
+        self.start_step = NEVER
         self.last_compared = -1  # The latest step in which slots were compared.
-        self.caught = ""  # The latest error that the script has caught instead of producing a gradient.
-        self.reported_inexact = False  # This worker has published that the run is not bitwise reproducible.
+        # The latest error that the script has caught instead of producing a gradient.
+        self.caught = ""
+        # This worker has published that the run is not bitwise reproducible.
+        self.reported_inexact = False
         self._view = view
         self._data = data
-        self._common_errors: set[str] = set()  # All workers have caught these errors, so the data causes them.
+        # All workers have caught these errors, so the data causes them.
+        self._common_errors: set[str] = set()
         self._agreed_order: tuple[int, int] | None = None  # The generation and the epoch.
         self._first_steps: dict[str, int] = {}  # The step since which each worker has had slots.
         self._owners: tuple[Range, ...] = ()  # The assignment that `_first_steps` reflects.
@@ -229,17 +270,24 @@ class AuditState:
         self._attempts: list[Attempt] = []
         self._contested: int | None = None
         self._checked_start = -1  # The value of `start_step` at the latest comparison.
-        self._copied_step = NEVER  # The step before which this worker has last copied its state for a joining worker.
-        self._reference: tuple[int, Attempt] | None = None  # This worker's latest reference, and its step.
-        self._replay: tuple[int, Attempt] | None = None  # The latest reference that this worker has recomputed.
+        # The step before which this worker has last copied its state for a joining worker.
+        self._copied_step = NEVER
+        # This worker's latest reference, and its step.
+        self._reference: tuple[int, Attempt] | None = None
+        # The latest reference that this worker has recomputed.
+        self._replay: tuple[int, Attempt] | None = None
         self._replayed_step = -1  # The latest step for which that computation has finished.
-        self._reproduced_since = -1  # The step of the copy whose references this worker has reproduced.
+        # The step of the copy whose references this worker has reproduced.
+        self._reproduced_since = -1
         self._replay_differed = False
 
     def covers(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is computed redundantly, so that this worker must report its digests."""
         if step != self._view.step:
-            return self._replay is not None and (self._replay[0], self._replay[1].slot) == (step, slot)
+            return self._replay is not None and (self._replay[0], self._replay[1].slot) == (
+                step,
+                slot,
+            )
         return slot in self._required_attempts() or slot == self._reference_slot()
 
     def state_copied(self, step: int) -> None:
@@ -248,12 +296,22 @@ class AuditState:
 
     def reference(self) -> Attempt | None:
         """Return the digests that this worker provides to joining workers in the current step, if any."""
-        return self._reference[1] if self._reference is not None and self._reference[0] == self._view.step else None
+        return (
+            self._reference[1]
+            if self._reference is not None and self._reference[0] == self._view.step
+            else None
+        )
 
     def next_replay(self, committed: Committed) -> int | None:
         """Return the slot of a committed step that this joining worker must recompute before it applies the result."""
-        step, reference = committed.step, committed.decision.reference
-        wanted = self.enabled and self.unproven and not self._replay_differed and step > self._replayed_step
+        step = committed.step
+        reference = committed.decision.reference
+        wanted = (
+            self.enabled
+            and self.unproven
+            and not self._replay_differed
+            and step > self._replayed_step
+        )
         # Once this worker has slots, the ring waits for it, and checks it in the same step.
         if reference is None or not wanted or self._view.own_slots():
             return None
@@ -276,7 +334,13 @@ class AuditState:
         if step == self._view.step:
             self._move_to(step)
             attempt = Attempt(
-                slot, self._view.worker, batch, gradient, skipped, self.unproven, self._checked_since(step)
+                slot,
+                self._view.worker,
+                batch,
+                gradient,
+                skipped,
+                self.unproven,
+                self._checked_since(step),
             )
             self._attempts.append(attempt)
             if slot == self._reference_slot():
@@ -287,17 +351,24 @@ class AuditState:
     def _record_replay(self, step: int, reference: Attempt, batch: int, gradient: int) -> None:
         self._replayed_step = step
         if (batch, gradient) != (reference.batch, reference.gradient):
-            # Two workers cannot decide which of them is wrong, so the ring's own checks have to find the cause.
-            self._replay_differed, self._reproduced_since = True, -1
+            # Two workers cannot decide which of them is wrong, so the ring's own checks have to
+            # find the cause.
+            self._replay_differed = True
+            self._reproduced_since = -1
         elif self._reproduced_since < 0:
             self._reproduced_since = reference.since
 
     def _checked_since(self, step: int) -> int:
         """Return the step from which this worker's checks count in `step`, or -1 if it has missed one since then."""
         since = self._reproduced_since
-        # The check in `step` replaces one in the step before, whose result arrived together with the first slots.
+        # The check in `step` replaces one in the step before, whose result arrived together with
+        # the first slots.
         unchecked = range(self._replayed_step + 1, step - 1) if since >= 0 and self.unproven else ()
-        return -1 if any(redundant_computation.is_audit_due(other, since) for other in unchecked) else since
+        return (
+            -1
+            if any(redundant_computation.is_audit_due(other, since) for other in unchecked)
+            else since
+        )
 
     def contest(self, slot: int) -> None:
         """Make this worker recompute a micro-batch several times, because the workers' results for it differ."""
@@ -306,8 +377,13 @@ class AuditState:
 
     def report(self) -> tuple[Attempt, ...]:
         """Return this step's micro-batch digests for comparison, and the sample order's digest if it is unverified."""
-        view, order = self._view, self._data.order(self._view.step)
-        if order is None or not view.own_slots() or self._agreed_order == (view.generation, order[0]):
+        view = self._view
+        order = self._data.order(self._view.step)
+        if (
+            order is None
+            or not view.own_slots()
+            or self._agreed_order == (view.generation, order[0])
+        ):
             return tuple(self._current_attempts())
         drawn = Attempt(redundant_computation.ORDER, view.worker, order[1], 0, new=self.unproven)
         return *self._current_attempts(), drawn
@@ -321,8 +397,12 @@ class AuditState:
         self.caught = ""
 
     def follow(self, committed: Committed) -> None:
-        """Update the redundant computation schedule after a committed step. New workers are checked more often."""
-        step, owners = committed.step, committed.owners
+        """Update the redundant computation schedule after a committed step.
+
+        New workers are checked more often.
+        """
+        step = committed.step
+        owners = committed.owners
         if not self._owners == owners == committed.decision.owners:
             active = frozenset(r.worker for r in owners if r.end > r.first)
             if active - self._first_steps.keys():
@@ -342,33 +422,54 @@ class AuditState:
         """Discard the micro-batch digests, because they were computed with weights that will be replaced."""
         self._attempts = []
         self.unproven = True
-        self._replay, self._replayed_step, self._reproduced_since, self._replay_differed = None, -1, -1, False
+        self._replay = None
+        self._replayed_step = -1
+        self._reproduced_since = -1
+        self._replay_differed = False
 
     def last_verified_step(self, workers: Iterable[str], step: int) -> int:
         """Return the latest step before `step` that was verified redundantly or that `workers` did not compute."""
-        return max(self.last_compared, min(self._first_steps.get(worker, step) for worker in workers) - 1)
+        return max(
+            self.last_compared, min(self._first_steps.get(worker, step) for worker in workers) - 1
+        )
 
     def _move_to(self, step: int) -> None:
         if self._step != step:
-            self._step, self._attempts, self._contested = step, [], None
+            self._step = step
+            self._attempts = []
+            self._contested = None
 
     def _current_attempts(self) -> list[Attempt]:
         return self._attempts if self._step == self._view.step else []
 
     def _reference_slot(self) -> int | None:
         step = self._view.step
-        if not (self.enabled and 0 <= step - self._copied_step <= redundant_computation.REFERENCE_STEPS):
+        if not (
+            self.enabled and 0 <= step - self._copied_step <= redundant_computation.REFERENCE_STEPS
+        ):
             return None
-        is_due = redundant_computation.is_audit_due(step, self._copied_step) and self._data.auditable(step)
+        is_due = redundant_computation.is_audit_due(
+            step, self._copied_step
+        ) and self._data.auditable(step)
         return self._view.own_slots()[-1] if is_due and self._view.own_slots() else None
 
     def _required_attempts(self) -> dict[int, int]:
         """Return how often this worker must compute each micro-batch that is compared in the current step."""
-        view, step = self._view, self._view.step
-        if self._step == step and self._contested is not None:  # A skipped slot is contested even without an audit.
+        view = self._view
+        step = self._view.step
+        # A skipped slot is contested even without an audit.
+        if self._step == step and self._contested is not None:
             return {self._contested: redundant_computation.ATTEMPTS} if view.own_slots() else {}
-        due = self.enabled and step < view.total and redundant_computation.is_audit_due(step, self.start_step)
+        due = (
+            self.enabled
+            and step < view.total
+            and redundant_computation.is_audit_due(step, self.start_step)
+        )
         if not due or not self._data.auditable(step):
             return {}
-        checks = redundant_computation.select_checks(step, view.owners, self._data.used_slots(step), self.start_step)
-        return collections.Counter(c.slot for c in checks for worker in (c.owner, c.checker) if worker == view.worker)
+        checks = redundant_computation.select_checks(
+            step, view.owners, self._data.used_slots(step), self.start_step
+        )
+        return collections.Counter(
+            c.slot for c in checks for worker in (c.owner, c.checker) if worker == view.worker
+        )

@@ -1,8 +1,9 @@
 """In-memory snapshots of the training state, from which a run can resume if all of its workers are killed.
 
-All workers have the same state after each step, so snapshots are never sent over the network. On each node, one worker
-copies its state into memory owned by the node's agent (see ``worker/agent/snapshot_store.py``). The copy runs during
-the next step, and becomes valid when that step is committed, which confirms that all workers had equal weights.
+All workers have the same state after each step, so snapshots are never sent over the network. On
+each node, one worker copies its state into memory owned by the node's agent (see
+``worker/agent/snapshot_store.py``). The copy runs during the next step, and becomes valid when that
+step is committed, which confirms that all workers had equal weights.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from .snapshotter import Snapshotter
 from .tracked import Tracked
 
 _LOCK_RETRY_SECONDS = 0.1
-"""The interval at which a worker checks whether the worker that takes the node's snapshots has exited."""
+"""The interval at which a worker checks whether the worker that takes the node's snapshots has
+exited.
+"""
 _log = log.get("checkpoint")
 
 
@@ -39,7 +42,8 @@ def host_copies(context: WorkerContext) -> int:
     """Return the number of copies of the state that must fit into the node's budget for snapshots."""
     if context.snapshot_memory:
         return COPIES
-    # The default budget is most of the free memory, from which each worker takes a copy to join or to serve a join.
+    # The default budget is most of the free memory, from which each worker takes a copy to join or
+    # to serve a join.
     return COPIES + context.local_workers
 
 
@@ -49,8 +53,8 @@ class BackgroundSnapshots:
     Args:
         context: This worker's configuration.
         tracked: The tracked objects.
-        export_ledger: Returns the records of committed steps that may not be in the event log yet. It is called on a
-            background thread.
+        export_ledger: Returns the records of committed steps that may not be in the event log yet.
+            It is called on a background thread.
         export_script: Returns the serialized ``ScriptState``.
     """
 
@@ -76,7 +80,10 @@ class BackgroundSnapshots:
         self._started_at = self._stall = self._next_at = 0.0
 
     def begin(self, step: int, last: Committed) -> None:
-        """Start a snapshot of the state before ``step`` if one is due. ``last`` is the preceding step."""
+        """Start a snapshot of the state before ``step`` if one is due.
+
+        ``last`` is the preceding step.
+        """
         is_due = self._pending is None and time.monotonic() >= self._next_at
         if not self._pair.files or not is_due or not self._is_prepared():
             return
@@ -103,11 +110,14 @@ class BackgroundSnapshots:
 
         Args:
             step: The committed step.
-            check: Returns why the snapshot is invalid, or an empty string. It is called on a background thread.
+            check: Returns why the snapshot is invalid, or an empty string. It is called on a
+                background thread.
         """
         if self._pending is not None and self._pending[0] == step:
             arguments = *self._pending[1:], check
-            threading.Thread(target=self._seal, args=arguments, name="snapshot-seal", daemon=True).start()
+            threading.Thread(
+                target=self._seal, args=arguments, name="snapshot-seal", daemon=True
+            ).start()
 
     def discard(self) -> None:
         """Discard the snapshots that this worker took, because its state may have been wrong."""
@@ -133,9 +143,15 @@ class BackgroundSnapshots:
             StateError: If the snapshot does not match the tracked objects.
         """
         is_writer = self._preparing is not None
-        with contextlib.nullcontext(True) if is_writer else self._pair.locked_for_reading() as is_locked:
+        with (
+            contextlib.nullcontext(True)
+            if is_writer
+            else self._pair.locked_for_reading() as is_locked
+        ):
             if not is_locked:
-                raise LookupError(f"the snapshot of step {part.step} in the node's memory is being replaced")
+                raise LookupError(
+                    f"the snapshot of step {part.step} in the node's memory is being replaced"
+                )
             try:
                 snapshot, ledger = self._read(part)
             except (CheckpointError, OSError) as error:
@@ -151,8 +167,12 @@ class BackgroundSnapshots:
 
     def _read(self, part: Part) -> tuple[Snapshot, bytes]:
         snapshot, ledger = snapshot_contents.read(self._pair, part)
-        if not weights_are_finite(snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()}):
-            raise CheckpointError(f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights")
+        if not weights_are_finite(
+            snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()}
+        ):
+            raise CheckpointError(
+                f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights"
+            )
         return snapshot, ledger
 
     def _is_prepared(self) -> bool:
@@ -162,7 +182,9 @@ class BackgroundSnapshots:
                 self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
                 return False
             size = self._snapshotter.measure()
-            self._preparing = threading.Thread(target=self._prepare, args=(size,), name="snapshot-memory", daemon=True)
+            self._preparing = threading.Thread(
+                target=self._prepare, args=(size,), name="snapshot-memory", daemon=True
+            )
             self._preparing.start()
         return not self._preparing.is_alive() and bool(self._pair.files)
 
@@ -180,7 +202,9 @@ class BackgroundSnapshots:
             return
         context = self._context
         needed = host_copies(context) * size
-        budget = memory_budget(context.snapshot_memory, [file.descriptor for file in self._pair.files.values()])
+        budget = memory_budget(
+            context.snapshot_memory, [file.descriptor for file in self._pair.files.values()]
+        )
         if needed > budget:
             raise StateError(describe_shortage(context.node, needed, budget))
         self._checked_size = size
@@ -192,7 +216,9 @@ class BackgroundSnapshots:
         self._target.invalidate()
         return self._target.allocate(size, pin_for=self._pin_for).data
 
-    def _seal(self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]) -> None:
+    def _seal(
+        self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]
+    ) -> None:
         lower_thread_priority()
         try:
             snapshot = copying.result()
@@ -201,10 +227,15 @@ class BackgroundSnapshots:
             snapshot.script = script
             ledger = self._export_ledger()
             with self._lock:
-                if self._pending is not None and self._pending[1] is copying and self._target is not None:
+                if (
+                    self._pending is not None
+                    and self._pending[1] is copying
+                    and self._target is not None
+                ):
                     if not problem:
                         snapshot_contents.seal(self._target, snapshot, ledger)
-                    # This thread handles only this snapshot. Its CPU time delays training if no CPU is idle.
+                    # This thread handles only this snapshot. Its CPU time delays training if no CPU
+                    # is idle.
                     cost = self._stall + snapshot.seconds + time.thread_time()
                     self._next_at = self._started_at + snapshot_interval(cost)
                     self._pending = None

@@ -1,8 +1,8 @@
 """Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
 
-A background thread copies the state from the start of a step while that step's forward and backward passes run.
-Checkpoint files are written immediately, but are reported as complete only after the step is committed and the copy has
-been verified against the workers' state digests.
+A background thread copies the state from the start of a step while that step's forward and backward
+passes run. Checkpoint files are written immediately, but are reported as complete only after the
+step is committed and the copy has been verified against the workers' state digests.
 
 Each worker copies only its share of a checkpoint, and passes it to a `Committer`.
 """
@@ -58,7 +58,8 @@ from .flat_state import views, weights_are_finite
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
-_RECENT_CHECKPOINTS = 8  # The number of checkpoints whose files a worker can still remove if their commit fails.
+# The number of checkpoints whose files a worker can still remove if their commit fails.
+_RECENT_CHECKPOINTS = 8
 _Versions = tuple[dict[int, int], dict[int, int]]
 """The version counters of the parameters and of the buffers, by tensor ID."""
 
@@ -70,7 +71,8 @@ class Checkpointer:
         driver: The interface to the ring protocol.
         tracked: The tracked objects.
         snapshotter: Copies the state for checkpoints and joining workers.
-        digests: The digests that a copy must match, or None if the workers do not compare their weights.
+        digests: The digests that a copy must match, or None if the workers do not compare their
+            weights.
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
         event_log: Returns the ID of the event log, which fences the commits.
@@ -107,7 +109,8 @@ class Checkpointer:
         self._snapshotter = snapshotter
         self._export_ledger = export_ledger
         self._versions: _Versions = {}, {}
-        self._changes_weights_early = False  # Whether the script modifies weights before its micro-batch loop.
+        # Whether the script modifies weights before its micro-batch loop.
+        self._changes_weights_early = False
         self._is_enabled = bool(context.checkpoint_dir)
         self._committer = Committer(
             context.worker,
@@ -118,11 +121,16 @@ class Checkpointer:
         )
         self._final = FinalCheckpoint(driver, self._committer)
         self._warm = False
-        self._scheduled: Committed | None = None  # The step after which the next checkpoint is taken.
-        self._recent: collections.deque[PendingCheckpoint] = collections.deque(maxlen=_RECENT_CHECKPOINTS)
-        # The digests of each copy. The copying thread adds them, so the training thread must `wait` before any access.
+        # The step after which the next checkpoint is taken.
+        self._scheduled: Committed | None = None
+        self._recent: collections.deque[PendingCheckpoint] = collections.deque(
+            maxlen=_RECENT_CHECKPOINTS
+        )
+        # The digests of each copy. The copying thread adds them, so the training thread must `wait`
+        # before any access.
         self._unverified: dict[PendingCheckpoint, Sequence[int]] = {}
-        self._evaluations: dict[int, dict[str, float]] = {}  # The latest metric of `--keep-best`, by step.
+        # The latest metric of `--keep-best`, by step.
+        self._evaluations: dict[int, dict[str, float]] = {}
         driver.save_activity = self._activity
 
     def on_event(self, event: Event) -> None:
@@ -187,14 +195,21 @@ class Checkpointer:
     def before_micro_batches(self, step: int) -> None:
         """Check whether the script has modified the training state while it is being copied in the background.
 
-        Such a copy cannot be compared with the step's digests. If the script modified weights without waiting for the
-        copy, the copy may be inconsistent and is discarded.
+        Such a copy cannot be compared with the step's digests. If the script modified weights
+        without waiting for the copy, the copy may be inconsistent and is discarded.
         """
-        if self._is_copying(step) and self._versions[0] and self._versions != (current := self._tensor_versions()):
+        if (
+            self._is_copying(step)
+            and self._versions[0]
+            and self._versions != (current := self._tensor_versions())
+        ):
             self._changed_at = step
             before = self._versions[0]
-            if not self._changes_weights_early and any(before.get(key, new) != new for key, new in current[0].items()):
-                self._changes_weights_early, self._torn_at = True, step
+            if not self._changes_weights_early and any(
+                before.get(key, new) != new for key, new in current[0].items()
+            ):
+                self._changes_weights_early = True
+                self._torn_at = step
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
@@ -216,7 +231,8 @@ class Checkpointer:
             last: The last step of the run, or None if other workers save the state.
 
         Returns:
-            Why this worker cannot confirm that the state is saved. None if it is, or if the run has no checkpoints.
+            Why this worker cannot confirm that the state is saved. None if it is, or if the run has
+            no checkpoints.
         """
         state = self._driver.state
         self.wait()
@@ -224,14 +240,17 @@ class Checkpointer:
             return None
         try:
             size = self._snapshotter.measure()
-        except StateError:  # `SerializabilityCheck` has warned that this run cannot have checkpoints.
+        except StateError:
+            # `SerializabilityCheck` has warned that this run cannot have checkpoints.
             return None
         if last is None:
             return "the workers that were writing it did not confirm it"
-        while self._unverified:  # The script has left its loop before the step that would have verified this copy.
+        # The script has left its loop before the step that would have verified this copy.
+        while self._unverified:
             pending, _ = self._unverified.popitem()
             self._committer.discard(pending)
-        if self._torn_at == state.total:  # Only the earlier copies are invalid, because the script is blocked now.
+        # Only the earlier copies are invalid, because the script is blocked now.
+        if self._torn_at == state.total:
             self.memory.discard()
             self._torn_at = -1
         try:
@@ -239,8 +258,13 @@ class Checkpointer:
         except StateError as error:
             return f"{self._worker}: {error}"
 
-    def _copy_final(self, last: Committed, checkpoint: str, writers: Sequence[str]) -> PendingCheckpoint:
-        """Copy and verify this worker's share of the final state. Raise ``StateError`` if that fails."""
+    def _copy_final(
+        self, last: Committed, checkpoint: str, writers: Sequence[str]
+    ) -> PendingCheckpoint:
+        """Copy and verify this worker's share of the final state.
+
+        Raise ``StateError`` if that fails.
+        """
         step = last.step + 1
         snapshot = self._copy(last, writers).result()
         self.wait()
@@ -254,7 +278,8 @@ class Checkpointer:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
         state = self._driver.state
         if not self._warm and step > 0 and (self._is_enabled or state.generation > 0):
-            # The state has its final size after the first optimizer step. Touch the memory before it is needed.
+            # The state has its final size after the first optimizer step. Touch the memory before
+            # it is needed.
             self._warm = True
             # `SerializabilityCheck` reports an unserializable state, and training continues.
             with contextlib.suppress(StateError):
@@ -272,12 +297,18 @@ class Checkpointer:
         if self._worker not in owners or state.generation < committed.generation:
             return
         checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
-        self._committer.cancel_superseded([pending for pending in self._committer.unfinished if pending.shares])
+        self._committer.cancel_superseded(
+            [pending for pending in self._committer.unfinished if pending.shares]
+        )
         cpu_start = time.thread_time()
         try:
             future = self._copy(committed, owners)
         except StateError as error:
-            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker))
+            self._announce(
+                CheckpointFailed(
+                    checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker
+                )
+            )
             return
         script = self._export_script()
         self.stall_seconds = time.thread_time() - cpu_start
@@ -285,11 +316,14 @@ class Checkpointer:
 
     def copy_for_joining_workers(self, step: int, chain: int) -> None:
         """Copy the state before ``step`` for all joining workers that wait for it."""
-        generation, ledger = self._driver.state.generation, self._export_ledger()
+        generation = self._driver.state.generation
+        ledger = self._export_ledger()
         self._driver.send(ev.CopyStarted(step))
         try:
             script = self._export_script()
-            future = self._snapshotter.begin(step, chain=chain, generation=generation, for_joining_workers=True)
+            future = self._snapshotter.begin(
+                step, chain=chain, generation=generation, for_joining_workers=True
+            )
         except StateError as error:  # Every other worker would fail in the same way.
             self._driver.send(ev.CopyFailed(str(error), permanent=True))
             return
@@ -319,13 +353,19 @@ class Checkpointer:
             digest=digest,
         )
 
-    def _write(self, done: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes) -> None:
+    def _write(
+        self, done: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes
+    ) -> None:
         """Start to write a copy while the step that verifies it is computed."""
         if (error := done.exception()) is not None:
-            self._announce(CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker))
+            self._announce(
+                CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
+            )
             return
         snapshot = done.result()
-        writers = [owner.worker for owner in committed.owners[: self._max_writers(snapshot.layout.total)]]
+        writers = [
+            owner.worker for owner in committed.owners[: self._max_writers(snapshot.layout.total)]
+        ]
         if self._worker in writers:
             pending = self._describe(snapshot, committed, checkpoint, writers, script)
             pending.is_verified = False
@@ -334,12 +374,19 @@ class Checkpointer:
             self._recent.append(pending)
 
     def _describe(
-        self, snapshot: Snapshot, committed: Committed, checkpoint: str, writers: Sequence[str], script: bytes
+        self,
+        snapshot: Snapshot,
+        committed: Committed,
+        checkpoint: str,
+        writers: Sequence[str],
+        script: bytes,
     ) -> PendingCheckpoint:
         driver = self._driver
         snapshot.script = script
         chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
-        files = flat_files(snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes)
+        files = flat_files(
+            snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes
+        )
         sizes = [entry.size for entry in snapshot.layout.entries]
         return PendingCheckpoint(
             checkpoint=checkpoint,
@@ -354,7 +401,9 @@ class Checkpointer:
             evaluation=self._evaluations.get(snapshot.step),
             terms=driver.terms,
             chain=snapshot.chain,
-            verified_steps=partial(verified_steps, snapshot.step, driver.terms, driver.ledger, self._done),
+            verified_steps=partial(
+                verified_steps, snapshot.step, driver.terms, driver.ledger, self._done
+            ),
         )
 
     def _is_copying(self, step: int) -> bool:
@@ -383,14 +432,16 @@ class Checkpointer:
                 self._committer.record_error(pending, f"{self._worker}: {problem}")
                 continue
             pending.cost += self.stall_seconds
-            pending.evaluation = self._evaluations.get(step)  # The script may have evaluated after the copy.
+            # The script may have evaluated after the copy.
+            pending.evaluation = self._evaluations.get(step)
             self._committer.mark_verified(pending)
         self.memory.committed(step, partial(self._check_memory_snapshot, weights))
 
     def _check_memory_snapshot(self, weights: int, snapshot: Snapshot) -> str:
         found = 0
         if weights and self._digests is not None:
-            with contextlib.suppress(KeyError, ValueError):  # The script has replaced layers since the copy was taken.
+            # The script has replaced layers since the copy was taken.
+            with contextlib.suppress(KeyError, ValueError):
                 found = self._digests[0].reader()(views(snapshot.layout, snapshot.memory))
         return self._describe_mismatch(snapshot.step, (found,), (weights,))
 
@@ -400,17 +451,25 @@ class Checkpointer:
         self._evaluations = {}
         while self._unverified:
             pending, _ = self._unverified.popitem()
-            self._committer.record_error(pending, f"the state of {self._worker} differed from that of its peers")
+            self._committer.record_error(
+                pending, f"the state of {self._worker} differed from that of its peers"
+            )
 
     def _describe_mismatch(self, step: int, found: Sequence[int], agreed: Sequence[int]) -> str:
-        """Return why the snapshot of ``step`` is invalid, or an empty string. A digest of 0 is not compared."""
+        """Return why the snapshot of ``step`` is invalid, or an empty string.
+
+        A digest of 0 is not compared.
+        """
         if step == self._torn_at:
             return (
-                "the script modified the weights during the snapshot; later snapshots will block the script until "
-                "they are complete"
+                "the script modified the weights during the snapshot; later snapshots will block "
+                "the script until they are complete"
             )
         if any(own and other and own != other for own, other in zip(found, agreed, strict=True)):
-            return "its snapshot does not match the digest that the workers agreed on, which may indicate faulty memory"
+            return (
+                "its snapshot does not match the digest that the workers agreed on, which may "
+                "indicate faulty memory"
+            )
         return ""
 
     def _max_writers(self, total: int) -> int:
@@ -424,8 +483,13 @@ class Checkpointer:
 
     def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
         """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
-        chunks = (number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER)
-        spans = [chunk_span(total, self._committer.writer.chunk_bytes(total, len(writers)), chunk) for chunk in chunks]
+        chunks = (
+            number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER
+        )
+        spans = [
+            chunk_span(total, self._committer.writer.chunk_bytes(total, len(writers)), chunk)
+            for chunk in chunks
+        ]
         return range(spans[0][0], spans[-1][1]) if spans else range(0)
 
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
@@ -436,21 +500,34 @@ class Checkpointer:
         snapshot = done.result()
         self._driver.send(
             ev.CopyFinished(
-                StateCopy(snapshot.step, snapshot.chain, snapshot.layout.encode(), snapshot.memory, ledger, script)
+                StateCopy(
+                    snapshot.step,
+                    snapshot.chain,
+                    snapshot.layout.encode(),
+                    snapshot.memory,
+                    ledger,
+                    script,
+                )
             )
         )
 
 
-def _digests_of(weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors) -> tuple[int, int]:
+def _digests_of(
+    weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors
+) -> tuple[int, int]:
     try:
         return weights(tensors), optimizers.of(tensors)
     except KeyError:  # The script has replaced layers, so the names differ.
         return 0, 0
 
 
-def verified_steps(step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None) -> int:
+def verified_steps(
+    step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None
+) -> int:
     """Extend the verified steps of the previous checkpoint with the records of the sample ledger."""
-    first, verified = (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
+    first, verified = (
+        (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
+    )
     if done > first:
         return 0
     return step if verified == first and ledger.covers(first, step) else min(verified, step)

@@ -1,8 +1,8 @@
 """Computes the digest of the weights that the workers compare in every step.
 
-The digest covers all parameters of the tracked modules, and their buffers as they were before the step's forward
-passes. CPU tensors are hashed in place, in a fixed order and without holding the GIL.
-For a tensor on an accelerator, only its checksum is copied to the host and hashed.
+The digest covers all parameters of the tracked modules, and their buffers as they were before the
+step's forward passes. CPU tensors are hashed in place, in a fixed order and without holding the
+GIL. For a tensor on an accelerator, only its checksum is copied to the host and hashed.
 """
 
 from __future__ import annotations
@@ -20,9 +20,14 @@ from .tracked import Tracked
 
 Named = tuple[str, torch.Tensor]
 Tensors = Mapping[str, torch.Tensor]
-"""The tensors of a training state, by their names in its layout. Each may be a live tensor or a copy on the host."""
+"""The tensors of a training state, by their names in its layout.
+
+Each may be a live tensor or a copy on the host.
+"""
 _Known = tuple[torch.Tensor, int, memoryview]
-"""A cache entry for hashing a parameter: the parameter, its last known data pointer, and a view of its bytes."""
+"""A cache entry for hashing a parameter: the parameter, its last known data pointer, and a view of
+its bytes.
+"""
 
 _FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
 SPOTS = 8
@@ -34,23 +39,31 @@ class WeightsDigest:
     """Computes digests of parameters and buffers.
 
     Args:
-        find_changes: Returns the new (parameters, names) if the model's structure has changed, and None otherwise.
+        find_changes: Returns the new (parameters, names) if the model's structure has changed, and
+            None otherwise.
     """
 
     def __init__(
         self,
-        parameters: Sequence[Named],  # (name, parameter) pairs in the order of the serialized layout.
-        names: Sequence[str] = (),  # Names of the buffers, in the order in which `buffers` returns them.
-        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,  # Returns the buffers' values from before the step.
+        # (name, parameter) pairs in the order of the serialized layout.
+        parameters: Sequence[Named],
+        # Names of the buffers, in the order in which `buffers` returns them.
+        names: Sequence[str] = (),
+        # Returns the buffers' values from before the step.
+        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
         find_changes: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
     ) -> None:
         self._buffers = buffers
         self._find_changes = find_changes
-        self._checksums: dict[int, torch.Tensor] | None = None  # By tensor ID, between `start` and `take`.
+        # By tensor ID, between `start` and `take`.
+        self._checksums: dict[int, torch.Tensor] | None = None
         self._set_tensors(parameters, names)
 
     def renew(self) -> None:
-        """Refresh the list of tensors to hash if modules were added or removed. Call this from the training thread."""
+        """Refresh the list of tensors to hash if modules were added or removed.
+
+        Call this from the training thread.
+        """
         found = self._find_changes()
         if found is not None:
             self._set_tensors(*found)
@@ -58,20 +71,28 @@ class WeightsDigest:
     def _set_tensors(self, parameters: Sequence[Named], names: Sequence[str]) -> None:
         self.parameters = [parameter for _, parameter in parameters]
         self._names = [*(name for name, _ in parameters), *names]
-        self._known: list[_Known] = [(parameter, 0, memoryview(b"")) for parameter in self.parameters]
+        self._known: list[_Known] = [
+            (parameter, 0, memoryview(b"")) for parameter in self.parameters
+        ]
 
     def start(self, downloads: Downloads) -> None:
         """Start to download the checksums of the tensors on accelerators, for the next call of `take`."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
         sums = download_row_sums([_flat(tensor) for tensor in tensors], downloads)
-        self._checksums = {id(tensor): one.view(torch.uint8) for tensor, one in zip(tensors, sums, strict=True)}
+        self._checksums = {
+            id(tensor): one.view(torch.uint8) for tensor, one in zip(tensors, sums, strict=True)
+        }
 
     def take(self) -> int:
-        """Return a nonzero hash of the parameters and buffers. No other thread may modify them during the call."""
+        """Return a nonzero hash of the parameters and buffers.
+
+        No other thread may modify them during the call.
+        """
         if self._checksums is None:
             self.start(downloads := Downloads())
             downloads.wait()
-        checksums, self._checksums = self._checksums or {}, None
+        checksums = self._checksums or {}
+        self._checksums = None
         hasher = xxhash.xxh3_64()
         known = self._known
         for number, (parameter, at, _) in enumerate(known):
@@ -87,14 +108,20 @@ class WeightsDigest:
     def sketch(self) -> int:
         """Return an 8-byte fingerprint in which each byte hashes a small region of the trainable parameters.
 
-        It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one byte, while a
-        different optimizer update changes nearly all of them. The result is never 0. Call this after `take`.
+        It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one
+        byte, while a different optimizer update changes nearly all of them. The result is never 0.
+        Call this after `take`.
         """
-        trained = [(parameter, raw) for parameter, _, raw in self._known if parameter.requires_grad and len(raw)]
+        trained = [
+            (parameter, raw)
+            for parameter, _, raw in self._known
+            if parameter.requires_grad and len(raw)
+        ]
         found = bytearray(SPOTS)
         for spot in range(SPOTS if trained else 0):
             parameter, raw = trained[spot * len(trained) // SPOTS]
-            size = _SPOT if parameter.is_cpu else torch.int64.itemsize  # One row sum covers many elements.
+            # One row sum covers many elements.
+            size = _SPOT if parameter.is_cpu else torch.int64.itemsize
             at = len(raw) // SPOTS * spot // size * size
             found[spot] = xxhash.xxh3_64_intdigest(raw[at : at + size]) & 0xFF
         return int.from_bytes(found) or 1
@@ -102,7 +129,8 @@ class WeightsDigest:
     def reader(self) -> Callable[[Tensors], int]:
         """Return a function that hashes the weights of a state, as `take` would after loading that state.
 
-        The function uses the current list of tensors, and raises `KeyError` if the state lacks one of them.
+        The function uses the current list of tensors, and raises `KeyError` if the state lacks one
+        of them.
         """
         named = list(zip(self._names, (*self.parameters, *self._buffers()), strict=True))
         return lambda tensors: _digest_of(named, tensors)
@@ -131,11 +159,15 @@ class OptimizerDigest:
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
-        self._prefixes = tuple(f"{n}." for n, o in tracked.others.items() if isinstance(o, torch.optim.Optimizer))
+        self._prefixes = tuple(
+            f"{n}." for n, o in tracked.others.items() if isinstance(o, torch.optim.Optimizer)
+        )
         self._uses_checksums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
 
     def take(self) -> int:
-        """Return a nonzero hash of the optimizers' state tensors. No other thread may modify them during the call.
+        """Return a nonzero hash of the optimizers' state tensors.
+
+        No other thread may modify them during the call.
 
         Raises:
             StateError: If the state cannot be serialized.
@@ -149,7 +181,10 @@ class OptimizerDigest:
         selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
         total_bytes = sum(tensor.nbytes for tensor in selected)
         parts = (_flat(tensor.contiguous()) for tensor in selected)
-        return hash_bytes(row_sums(part, total_bytes=total_bytes) if self._uses_checksums else part for part in parts)
+        return hash_bytes(
+            row_sums(part, total_bytes=total_bytes) if self._uses_checksums else part
+            for part in parts
+        )
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:

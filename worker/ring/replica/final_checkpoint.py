@@ -39,13 +39,17 @@ class FinalCheckpoint:
     def __init__(self, driver: RingDriver, committer: Committer) -> None:
         self._driver = driver
         self._committer = committer
-        self._lost: set[tuple[str, int]] = set()  # The incarnations that have ended since the last step.
+        # The incarnations that have ended since the last step.
+        self._lost: set[tuple[str, int]] = set()
         self._previous_seconds: float | None = None  # The duration of the latest checkpoint.
         self._unshared_check: Future[bool] | None = None
         self._is_unshared = False
 
     def on_event(self, event: Event) -> None:
-        """Handle an event of the job. At the end of a run, a lost worker causes no membership change."""
+        """Handle an event of the job.
+
+        At the end of a run, a lost worker causes no membership change.
+        """
         state = self._driver.state
         match event:
             case CheckpointCommitted():
@@ -56,7 +60,9 @@ class FinalCheckpoint:
                 self._lost.add((event.worker, event.incarnation))
             case AgentLeft() if state.step >= state.total:
                 members = state.surviving_members()
-                self._lost.update((one.worker, one.incarnation) for one in members if one.node == event.node)
+                self._lost.update(
+                    (one.worker, one.incarnation) for one in members if one.node == event.node
+                )
 
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
         """Save the state after the step ``last``, or return the reason for giving up."""
@@ -68,12 +74,19 @@ class FinalCheckpoint:
         try:
             while True:
                 has_ended = pending.has_ended
-                if (has_ended and pending.is_committed) or state.saved_step >= state.total or self._is_unshared:
+                if (
+                    (has_ended and pending.is_committed)
+                    or state.saved_step >= state.total
+                    or self._is_unshared
+                ):
                     return None
                 if state.remaining_grace(time.monotonic()) <= 0:
                     return pending.error or "it was not committed within the grace period"
                 if committer.seconds_until_outage() <= 0:
-                    return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+                    return (
+                        pending.error
+                        or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+                    )
                 writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
                     return pending.error or "it was not committed"
@@ -93,22 +106,31 @@ class FinalCheckpoint:
             members = self._driver.state.surviving_members()
         alive = [one.worker for one in members if (one.worker, one.incarnation) not in self._lost]
         owners = {owner.worker for owner in last.owners}
-        return [worker for worker in alive if worker in owners] or alive[:1] or [self._driver.worker]
+        return (
+            [worker for worker in alive if worker in owners] or alive[:1] or [self._driver.worker]
+        )
 
-    def _start(self, last: Committed, writers: list[str], copy_share: CopyShare) -> PendingCheckpoint:
+    def _start(
+        self, last: Committed, writers: list[str], copy_share: CopyShare
+    ) -> PendingCheckpoint:
         step = last.step + 1
         checkpoint = final_checkpoint_id(self._driver.context.run, last.generation, step, writers)
         if self._driver.worker in writers:
             pending = copy_share(checkpoint, writers)
         else:
-            pending = PendingCheckpoint(checkpoint=checkpoint, step=step, generation=last.generation, writers=writers)
+            pending = PendingCheckpoint(
+                checkpoint=checkpoint, step=step, generation=last.generation, writers=writers
+            )
         pending.is_final = True
         pending.awaits_commit = True
         self._committer.start(pending)
         return pending
 
     def _give_up(self, pending: PendingCheckpoint) -> None:
-        """End an attempt that has lost a writer. That writer may have exited because the attempt has succeeded."""
+        """End an attempt that has lost a writer.
+
+        That writer may have exited because the attempt has succeeded.
+        """
         if pending.stage < Stage.REPORTED or pending.error is not None:
             self._committer.cancel(pending)
         else:
@@ -121,11 +143,14 @@ class FinalCheckpoint:
         """Return when a periodic checkpoint must be cancelled, so that the final one fits into the grace period."""
         now = time.monotonic()
         remaining = self._driver.state.remaining_grace(now)
-        timeout = pending_checkpoint_timeout(remaining, self._previous_seconds, now - earlier.start_time)
+        timeout = pending_checkpoint_timeout(
+            remaining, self._previous_seconds, now - earlier.start_time
+        )
         return math.inf if timeout is None or earlier.evaluation else now + timeout
 
     def _cancel_overdue(self, deadlines: dict[PendingCheckpoint, float]) -> None:
-        is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2  # Only their files may be affected.
+        # Only their files may be affected.
+        is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2
         for earlier, deadline in deadlines.items():
             if earlier.stage < Stage.REPORTED and (is_blocked or time.monotonic() >= deadline):
                 self._committer.cancel(earlier)
@@ -133,7 +158,9 @@ class FinalCheckpoint:
     def _check_shared(self, pending: PendingCheckpoint) -> None:
         """End the wait on all workers if this node has its own checkpoint directory, as its launcher has warned."""
         context = self._driver.context
-        waits_for_peers = pending.stage is Stage.REPORTED and bool(pending.files) and len(pending.writers) > 1
+        waits_for_peers = (
+            pending.stage is Stage.REPORTED and bool(pending.files) and len(pending.writers) > 1
+        )
         is_stalled = time.monotonic() - self._committer.progress_at >= STALL_TIMEOUT
         if self._driver.state.saved_step or not (waits_for_peers and is_stalled):
             return
@@ -142,8 +169,11 @@ class FinalCheckpoint:
         if self._unshared_check.done() and self._unshared_check.result():
             self._is_unshared = True
             reason = (
-                f"the nodes do not share {context.checkpoint_dir}; all nodes must see the same checkpoint directory"
+                f"the nodes do not share {context.checkpoint_dir}; all nodes must see the same "
+                "checkpoint directory"
             )
             self._driver.sink.post(
-                CheckpointFailed(checkpoint=pending.checkpoint, reason=reason, step=pending.step, unshared=True)
+                CheckpointFailed(
+                    checkpoint=pending.checkpoint, reason=reason, step=pending.step, unshared=True
+                )
             )

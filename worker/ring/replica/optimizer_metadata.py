@@ -9,16 +9,23 @@ from reknit._utils.errors import StateError
 from .tracked import Tracked
 
 
-def regroup(tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, groups: list[list[str]]) -> None:
+def regroup(
+    tracked: Tracked, name: str, optimizer: torch.optim.Optimizer, groups: list[list[str]]
+) -> None:
     """Change the optimizer's parameter groups to ``groups``, which lists the parameters' names."""
     if tracked.groups()[name] == groups:
         return
-    parameters = {place.name: place.tensor for place in tracked.places() if place.kind == "parameter"}
-    missing = next((parameter for group in groups for parameter in group if parameter not in parameters), None)
+    parameters = {
+        place.name: place.tensor for place in tracked.places() if place.kind == "parameter"
+    }
+    missing = next(
+        (parameter for group in groups for parameter in group if parameter not in parameters), None
+    )
     if missing is not None:
         raise StateError(
-            f"in the saved state, {name} updates {missing or 'a tensor that is no longer in any module'}, which this "
-            "worker does not have"
+            f"in the saved state, {name} updates "
+            f"{missing or 'a tensor that is no longer in any module'}, which this worker does not "
+            "have"
         )
     del optimizer.param_groups[len(groups) :]
     for group in optimizer.param_groups:
@@ -44,5 +51,8 @@ def check_order(name: str, saved: list[list[str]], here: list[list[str]]) -> Non
         raise StateError(
             f"the parameters of {name} are in a different order than in the saved state: found "
             f"{first[1] or 'a tensor'}, expected {first[0] or 'a tensor'}",
-            hint="create the optimizer's parameter groups in the same order as the run that saved the state",
+            hint=(
+                "create the optimizer's parameter groups in the same order as the run that saved "
+                "the state"
+            ),
         )

@@ -11,7 +11,13 @@ from pathlib import Path
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import Manifest, checkpoint_id, file_numbers, list_manifests, saver_claim_name
+from reknit.checkpoint.manifest import (
+    Manifest,
+    checkpoint_id,
+    file_numbers,
+    list_manifests,
+    saver_claim_name,
+)
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
@@ -37,15 +43,23 @@ _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 
 
 def save(request: RingSave, announce: _Announce) -> None:
-    """Save the latest snapshot, or wait while another node saves its own. The agent limits the duration."""
+    """Save the latest snapshot, or wait while another node saves its own.
+
+    The agent limits the duration.
+    """
     context = request.context
     pair = FilePair(request.memory)
     if not (snapshots := _unsaved_snapshots(request, pair, None)):
         return
     root = storage_path(context.checkpoint_dir)
-    # Every node has the whole state, and the broker may be unavailable, so the storage elects the writer. The name
-    # ensures that neither a lost node nor one with an outdated snapshot blocks the other savers.
-    claim = root / context.job / saver_claim_name(context.run, snapshots[0].generation, request.generation)
+    # Every node has the whole state, and the broker may be unavailable, so the storage elects the
+    # writer. The name ensures that neither a lost node nor one with an outdated snapshot blocks the
+    # other savers.
+    claim = (
+        root
+        / context.job
+        / saver_claim_name(context.run, snapshots[0].generation, request.generation)
+    )
     if not _create(claim, context.node) and not _is_own(claim, context.node):
         while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
             time.sleep(_CLAIM_POLL_INTERVAL)
@@ -83,20 +97,25 @@ def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | Non
     """Return the snapshots that a restore would try, except for one whose step the checkpoint ``latest`` has."""
     run = request.context.run
     saved = position_in(run, latest)
-    order = restore_order(pair.headers().values(), saved, restored=position_in(run, request.restored))
+    order = restore_order(
+        pair.headers().values(), saved, restored=position_in(run, request.restored)
+    )
     return [part for part in order if saved is None or part.step != saved.step]
 
 
 def _read_first_intact(pair: FilePair, snapshots: list[Part]) -> tuple[Snapshot, bytes]:
     for part in snapshots:
         try:
-            return snapshot_contents.read(pair, part, copy=True)  # A worker may still be taking snapshots.
+            # A worker may still be taking snapshots.
+            return snapshot_contents.read(pair, part, copy=True)
         except CheckpointError as error:
             print_notice(f"warning: {error}")
     raise CheckpointError("all snapshots are damaged")
 
 
-def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce) -> None:
+def _save_if_newer(
+    request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce
+) -> None:
     context = request.context
     listed = list_manifests(root, context.job)
     latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
@@ -105,15 +124,25 @@ def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announc
     snapshot, records = _read_first_intact(pair, snapshots)
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
     ledger.merge(records)
-    committer = Committer(context.node, context, announce=announce, event_log=lambda: request.event_log)
+    committer = Committer(
+        context.node, context, announce=announce, event_log=lambda: request.event_log
+    )
     chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
-    files = flat_files(snapshot, file_numbers(chunk_count(snapshot.layout.total, chunk_bytes)), chunk_bytes)
+    files = flat_files(
+        snapshot, file_numbers(chunk_count(snapshot.layout.total, chunk_bytes)), chunk_bytes
+    )
     pending = PendingCheckpoint(
-        checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)),
+        checkpoint=checkpoint_id(
+            context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)
+        ),
         step=snapshot.step,
         generation=snapshot.generation,
         writers=[context.node],
-        shares=[Share(files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=()))],
+        shares=[
+            Share(
+                files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
+            )
+        ],
         after_failure=request.after_failure,
         terms=request.terms,
         chain=snapshot.chain,
@@ -124,4 +153,6 @@ def _save_if_newer(request: RingSave, root: StoragePath, pair: FilePair, announc
     if pending.error is not None:
         raise CheckpointError(pending.error)
     if pending.is_committed:
-        print_notice(f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}")
+        print_notice(
+            f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}"
+        )

@@ -1,8 +1,9 @@
 """Checks during training that the tracked state can still be serialized for checkpoints and joining workers.
 
-A ``state_dict`` can gain new values after the initial check. For example, an optimizer creates its state in its first
-step. A value that cannot be serialized does not affect the running workers, so the problem would otherwise go unnoticed
-until a worker has to be replaced. This module reports it early with a single warning.
+A ``state_dict`` can gain new values after the initial check. For example, an optimizer creates its
+state in its first step. A value that cannot be serialized does not affect the running workers, so
+the problem would otherwise go unnoticed until a worker has to be replaced. This module reports it
+early with a single warning.
 """
 
 from __future__ import annotations
@@ -24,23 +25,32 @@ from reknit.worker.state.declared.items import has_state_dict
 from .tracked import Tracked
 
 SHARE = 0.002
-"""Fraction of the training time that may be spent on checking that the tracked state is serializable."""
+"""Fraction of the training time that may be spent on checking that the tracked state is
+serializable.
+"""
 
 
 _CONSEQUENCE = "so no checkpoint can be written, and no worker can join or be replaced"
 
 
 class SerializabilityCheck:
-    """Periodically checks that the tracked objects are serializable. Use it from the training thread only.
+    """Periodically checks that the tracked objects are serializable.
+
+    Use it from the training thread only.
 
     Args:
         warn: Called with a warning, once for each object that cannot be serialized.
     """
 
     def __init__(
-        self, tracked: Tracked, warn: Callable[[str], None], *, clock: Callable[[], float] = time.perf_counter
+        self,
+        tracked: Tracked,
+        warn: Callable[[str], None],
+        *,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self.found: dict[str, str] = {}  # Maps an object's name to the reason why it cannot be serialized.
+        # Maps an object's name to the reason why it cannot be serialized.
+        self.found: dict[str, str] = {}
         self._tracked = tracked
         self._warn = warn
         self._clock = clock
@@ -70,31 +80,45 @@ class SerializabilityCheck:
         names = [here.get(id(p), "") for group in optimizer.param_groups for p in group["params"]]
         name = next(filter(None, names), "")
         late = self._steps > self._first
-        has_state = any(optimizer.state.values()) or any("initial_lr" in group for group in optimizer.param_groups)
-        if not name or not (late or has_state) or is_tracked(optimizer, self._tracked.others.values()):
+        has_state = any(optimizer.state.values()) or any(
+            "initial_lr" in group for group in optimizer.param_groups
+        )
+        if (
+            not name
+            or not (late or has_state)
+            or is_tracked(optimizer, self._tracked.others.values())
+        ):
             return
         if not late:
             raise UsageError(
-                f"the {type(optimizer).__name__} that updates {name} is not tracked, so joining workers and resumed "
-                "runs would start with a different state",
+                f"the {type(optimizer).__name__} that updates {name} is not tracked, so joining "
+                "workers and resumed runs would start with a different state",
                 hint="track the optimizer and its scheduler together with the model",
             )
-        self._tracked.obstacle = f"the {type(optimizer).__name__} that has started to update {name} is not tracked"
+        self._tracked.obstacle = (
+            f"the {type(optimizer).__name__} that has started to update {name} is not tracked"
+        )
         self._warn(
-            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps and declare it in "
-            "the State. It may contain frozen parameters, or you can add them later with add_param_group"
+            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps "
+            "and declare it in the State. It may contain frozen parameters, or you can add them "
+            "later with add_param_group"
         )
 
     def check(self) -> None:
         """Between two steps, check that the tracked objects are still serializable, within a time budget.
 
         Raises:
-            StateError: If an optimizer updates an untracked tensor, which would differ between workers.
+            StateError: If an optimizer updates an untracked tensor, which would differ between
+                workers.
         """
         self._steps += 1
         now = self._clock()
-        optimizers = [o for o in self._tracked.others.values() if isinstance(o, torch.optim.Optimizer)]
-        sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
+        optimizers = [
+            o for o in self._tracked.others.values() if isinstance(o, torch.optim.Optimizer)
+        ]
+        sizes = [
+            len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups
+        ]
         if sizes != self._sizes:
             self._sizes = sizes
             self._tracked.check()
@@ -119,9 +143,15 @@ class SerializabilityCheck:
 def is_tracked(one: object, others: Iterable[object]) -> bool:
     """Return whether an object is tracked, or is held by a tracked object that is expected to save it."""
     # A scheduler refers to its optimizer, but does not save it.
-    skipped = (torch.Tensor, torch.nn.Module, *([LRScheduler] if isinstance(one, torch.optim.Optimizer) else []))
+    skipped = (
+        torch.Tensor,
+        torch.nn.Module,
+        *([LRScheduler] if isinstance(one, torch.optim.Optimizer) else []),
+    )
     roots = {str(number): other for number, other in enumerate(others)}
-    return any(value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped)))
+    return any(
+        value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped))
+    )
 
 
 def _state_size(other: Any) -> tuple[int, ...]:

@@ -32,9 +32,10 @@ from .tracked import ROUNDS, Tracked, signature_line, signature_of
 Memory = memoryview | bytearray | bytes
 
 _STRUCTURE_HINT = (
-    "either the state belongs to a different model, or the script added, replaced, pruned or parametrized a layer "
-    "during training, which a new worker does not repeat; make such changes before ring.steps, and to prune later, "
-    "call torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)"
+    "either the state belongs to a different model, or the script added, replaced, pruned or "
+    "parametrized a layer during training, which a new worker does not repeat; make such changes "
+    "before ring.steps, and to prune later, call torch.nn.utils.prune.identity there (see "
+    "docs/how-to/ring-recipes.md)"
 )
 
 
@@ -44,13 +45,17 @@ class Capture:
 
     layout: Layout  # The offset of each tensor in the buffer.
     tensors: tuple[torch.Tensor, ...]  # One live tensor, not a copy, for each entry.
-    # For each entry, whether only the optimizer step modifies it, as for parameters and optimizer state. Such a tensor
-    # can be copied during the forward and backward passes; buffers and user objects cannot.
+    # For each entry, whether only the optimizer step modifies it, as for parameters and optimizer
+    # state. Such a tensor can be copied during the forward and backward passes; buffers and user
+    # objects cannot.
     steady: tuple[bool, ...]
 
 
 def capture(tracked: Tracked) -> Capture:
-    """Compute the layout of the tracked state. Raise `StateError` if a value is untracked or cannot be serialized."""
+    """Compute the layout of the tracked state.
+
+    Raise `StateError` if a value is untracked or cannot be serialized.
+    """
     tracked.check()
     if tracked.obstacle:
         raise StateError(tracked.obstacle)
@@ -62,8 +67,12 @@ def capture(tracked: Tracked) -> Capture:
         "caches": sorted(tracked.caches),
     }
     captured = serializer.capture(tracked.items, tracked.saved() | {RING: ring}, gradients=False)
-    # The digests find a module tensor by its location, which is not always its key in `state_dict()`.
-    indices = ((captured.indices.get(serializer.identity(tensor)), name) for name, tensor in reversed(tensors))
+    # The digests find a module tensor by its location, which is not always its key in
+    # `state_dict()`.
+    indices = (
+        (captured.indices.get(serializer.identity(tensor)), name)
+        for name, tensor in reversed(tensors)
+    )
     names = {index: name for index, name in indices if index is not None}
     steady = {*captured.description.parameters, *captured.optimizer_tensors}
     return Capture(
@@ -85,20 +94,25 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     skeleton = read_skeleton(layout)
     if RING not in skeleton.items:
         raise StateError(
-            "the checkpoint was written in restart mode", hint="pass it to --init-from to start a new run from it"
+            "the checkpoint was written in restart mode",
+            hint="pass it to --init-from to start a new run from it",
         )
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)
-    saved = FlatState(skeleton, layout, data, has_accelerator=tracked.items.accelerator() is not None)
+    saved = FlatState(
+        skeleton, layout, data, has_accelerator=tracked.items.accelerator() is not None
+    )
     restorer = Restorer(tracked.items, saved)
     ring = restorer.decode(skeleton.items[RING][1])
     for name, optimizer in tracked.others.items():
         if isinstance(optimizer, torch.optim.Optimizer) and name in skeleton.optimizers:
-            groups, initial = skeleton.optimizers[name].groups, ring["initial_groups"].get(name)
+            groups = skeleton.optimizers[name].groups
+            initial = ring["initial_groups"].get(name)
             if initial is not None and has_same_groups(initial, tracked.built.groups.get(name, [])):
                 regroup(tracked, name, optimizer, groups)
             check_order(name, groups, tracked.groups()[name])
-    # If the script now starts with other frozen parameters than the saved run did, its choice takes precedence.
+    # If the script now starts with other frozen parameters than the saved run did, its choice takes
+    # precedence.
     chosen = [
         (parameter, parameter.requires_grad)
         for name, parameter in tracked.parameters()
@@ -111,15 +125,23 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
 
 
 def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
-    """Return the saved items that this script loads. Raise `StateError` if it declares other objects."""
-    here, values = set(tracked.saved()), set(tracked.items.plain_values())
+    """Return the saved items that this script loads.
+
+    Raise `StateError` if it declares other objects.
+    """
+    here = set(tracked.saved())
+    values = set(tracked.items.plain_values())
     # The accumulation schedule may be added or removed when a run is resumed.
     held = set(skeleton.declared) - ({ROUNDS} - here)
     objects = {name for name in held if skeleton.items[name][0] not in ("value", "declared value")}
     if objects - {ROUNDS} != here - values - {ROUNDS}:
-        raise StateError(f"the saved state contains {sorted(held)}, but the script declares {sorted(here)}")
+        raise StateError(
+            f"the saved state contains {sorted(held)}, but the script declares {sorted(here)}"
+        )
     for name in sorted(values - held):
-        script_misuse.warn_once(f"absent {name}", f"the saved state does not contain {name}, which keeps its value")
+        script_misuse.warn_once(
+            f"absent {name}", f"the saved state does not contain {name}, which keeps its value"
+        )
     return held
 
 
@@ -141,7 +163,10 @@ def _check_parameters(tracked: Tracked, layout: Layout) -> None:
 
 
 def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
-    """Return a 64-bit xxh3 hash of all module and optimizer tensors. Identical replicas have the same hash."""
+    """Return a 64-bit xxh3 hash of all module and optimizer tensors.
+
+    Identical replicas have the same hash.
+    """
     hasher = xxhash.xxh3_64()
 
     def take(tensor: torch.Tensor, path: str) -> int:
@@ -154,11 +179,13 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
         take(parameter, name)
     for name, buffer in tracked.buffers():
         check_tensor(buffer, name)
-        take(buffer.detach().clone(), name)  # A NumPy view would prevent the forward pass from resizing the buffer.
+        # A NumPy view would prevent the forward pass from resizing the buffer.
+        take(buffer.detach().clone(), name)
     for name, other in tracked.others.items():
         if optimizers and isinstance(other, torch.optim.Optimizer):
             Encoder(take).encode(other.state_dict(), name)
-            hasher.update(repr(tracked.groups()[name]).encode())  # Optimizer state is indexed by parameter order.
+            # Optimizer state is indexed by parameter order.
+            hasher.update(repr(tracked.groups()[name]).encode())
     return hasher.intdigest()
 
 
@@ -168,7 +195,9 @@ def differences(tracked: Tracked, layout: Layout) -> list[str]:
     Each entry is a sentence such as `opt.param_groups.0.lr is 0.2 here and 0.1 there`.
     """
     items = read_skeleton(layout).items
-    states = {name: other.state_dict() for name, other in tracked.others.items()} | tracked.items.plain_values()
+    states = {
+        name: other.state_dict() for name, other in tracked.others.items()
+    } | tracked.items.plain_values()
     found = []
     for name in filter(items.__contains__, states):
         theirs = dict(_scalars(decode(items[name][1], lambda _: torch.empty(0)), name))

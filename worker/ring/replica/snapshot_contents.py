@@ -26,10 +26,19 @@ class _Description(msgspec.Struct, frozen=True):
 
 
 def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
-    """Complete a snapshot whose flat state is already in ``file``. ``ledger`` has the unpublished step records."""
+    """Complete a snapshot whose flat state is already in ``file``.
+
+    ``ledger`` has the unpublished step records.
+    """
     size = len(snapshot.memory)
     description = msgpack_codec.encode(
-        _Description(snapshot.layout.encode(), snapshot.script, ledger, snapshot.chain, _checksum(snapshot.memory))
+        _Description(
+            snapshot.layout.encode(),
+            snapshot.script,
+            ledger,
+            snapshot.chain,
+            _checksum(snapshot.memory),
+        )
     )
     os.pwrite(file.descriptor, description, DATA + size)
     part = Part(
@@ -46,7 +55,9 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
 
 
 def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, bytes]:
-    """Verify a snapshot, and return it with its step records. Without ``copy``, the caller must hold the pair's lock.
+    """Verify a snapshot, and return it with its step records.
+
+    Without ``copy``, the caller must hold the pair's lock.
 
     Raises:
         CheckpointError: If the snapshot has been overwritten or is damaged.

@@ -5,13 +5,13 @@
     snapshotter.wait()                                         # Before the optimizer step.
     snapshot = future.result()                                 # On any thread.
 
-Parameters and optimizer state are copied on a background thread. Buffers and user objects are copied immediately in
-`begin`, because the forward pass modifies them.
+Parameters and optimizer state are copied on a background thread. Buffers and user objects are
+copied immediately in `begin`, because the forward pass modifies them.
 
-A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small enough, its memory
-is faulted in ahead of time (`prepare`) and reused, because a copy into new pages is much slower than one into mapped
-pages. A snapshot for a joining worker uses separate memory, which is allocated when that worker connects
-(`ready`) and freed afterwards.
+A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small
+enough, its memory is faulted in ahead of time (`prepare`) and reused, because a copy into new pages
+is much slower than one into mapped pages. A snapshot for a joining worker uses separate memory,
+which is allocated when that worker connects (`ready`) and freed afterwards.
 """
 
 from __future__ import annotations
@@ -40,12 +40,17 @@ _log = log.get("checkpoint")
 
 
 class Snapshotter:
-    """Takes snapshots of the tracked objects. Call `prepare`, `begin` and `wait` from the training thread.
+    """Takes snapshots of the tracked objects.
+
+    Call `prepare`, `begin` and `wait` from the training thread.
 
     Args:
-        spill: The directory to use if memory is short. Defaults to the system's temporary directory.
-        warm_up_to: The size in bytes of the largest state for which a buffer is kept between snapshots.
-        allocate: Returns the buffer for a snapshot of the given number of bytes, instead of anonymous memory.
+        spill: The directory to use if memory is short. Defaults to the system's temporary
+            directory.
+        warm_up_to: The size in bytes of the largest state for which a buffer is kept between
+            snapshots.
+        allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
+            anonymous memory.
     """
 
     def __init__(
@@ -63,23 +68,32 @@ class Snapshotter:
         self._idle: list[SnapshotMemory] = []
         self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         self._size = 0
-        self._lock = threading.RLock()  # Reentrant, because a garbage collection inside `_take` can call `_keep`.
+        # Reentrant, because a garbage collection inside `_take` can call `_keep`.
+        self._lock = threading.RLock()
         self._preparing: threading.Thread | None = None
         self._running: list[threading.Thread] = []
 
     def measure(self) -> int:
-        """Return the size of the state in bytes. Call this after the first step, when optimizer state exists."""
+        """Return the size of the state in bytes.
+
+        Call this after the first step, when optimizer state exists.
+        """
         self._size = capture(self._tracked).layout.total
         return self._size
 
     def prepare(self, part: Callable[[int], range] = range) -> None:
-        """Allocate the buffer that is kept between snapshots, if any, in the background. See `begin` for ``part``."""
+        """Allocate the buffer that is kept between snapshots, if any, in the background.
+
+        See `begin` for ``part``.
+        """
         if self.measure() > self._warm_up_to:
             return
         if self._preparing is not None:
             self._preparing.join()
         size = len(part(self._size))
-        self._preparing = threading.Thread(target=self._touch, args=(size,), name="snapshot-memory", daemon=True)
+        self._preparing = threading.Thread(
+            target=self._touch, args=(size,), name="snapshot-memory", daemon=True
+        )
         self._preparing.start()
 
     def ready(self) -> object:
@@ -88,7 +102,9 @@ class Snapshotter:
         try:
             memory.reserve(self._size)
         except StateError as error:
-            _log.warning("failed to allocate memory for a joining worker's snapshot", reason=str(error))
+            _log.warning(
+                "failed to allocate memory for a joining worker's snapshot", reason=str(error)
+            )
             return None
         with self._lock:
             self._ready.add(memory)
@@ -107,33 +123,47 @@ class Snapshotter:
         """Start copying the training state to a snapshot buffer in the background.
 
         Args:
-            part: Returns the byte range to copy, given the size of the state. By default the whole state is copied.
-            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before `wait` returns.
-            for_joining_workers: Whether the snapshot is for joining workers. It then uses a separate buffer, which
-                is freed when the snapshot is no longer referenced.
+            part: Returns the byte range to copy, given the size of the state. By default the whole
+                state is copied.
+            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before
+                `wait` returns.
+            for_joining_workers: Whether the snapshot is for joining workers. It then uses a
+                separate buffer, which is freed when the snapshot is no longer referenced.
 
         Returns:
-            A future for the snapshot. It raises `StateError` if there is not enough memory or the copy is corrupted.
+            A future for the snapshot. It raises `StateError` if there is not enough memory or the
+            copy is corrupted.
         """
         captured = _clone_volatile(capture(self._tracked))
         self._size = captured.layout.total
-        span, streams = part(self._size), side_streams(captured.tensors)
+        span = part(self._size)
+        streams = side_streams(captured.tensors)
         future: Future[Snapshot] = Future()
 
         def copy() -> Snapshot:
             for stream in streams:
                 torch.accelerator.set_stream(stream)
-                stream.synchronize()  # CUDA spins while it waits, so the step's kernels would count as CPU time.
+                # CUDA spins while it waits, so the step's kernels would count as CPU time.
+                stream.synchronize()
             started = time.thread_time()
             memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
             write(captured, memory, span)
             digests = digest(as_copied(captured, memory, span)) if digest is not None else (0, 0)
             seconds = time.thread_time() - started
             return Snapshot(
-                step, chain, generation, captured.layout, memory, seconds=seconds, first=span.start, digests=digests
+                step,
+                chain,
+                generation,
+                captured.layout,
+                memory,
+                seconds=seconds,
+                first=span.start,
+                digests=digests,
             )
 
-        thread = threading.Thread(target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True)
+        thread = threading.Thread(
+            target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True
+        )
         self._running.append(thread)
         thread.start()
         return future
@@ -150,8 +180,11 @@ class Snapshotter:
             self._preparing.join()
         memory = self._take_ready(size) if for_joining_workers else self._take()
         array = memory.reserve(size)
-        # Each view keeps the array alive, so a snapshot that is still being sent is never overwritten.
-        weakref.finalize(array, SnapshotMemory.drop if for_joining_workers else self._keep, memory).atexit = False
+        # Each view keeps the array alive, so a snapshot that is still being sent is never
+        # overwritten.
+        weakref.finalize(
+            array, SnapshotMemory.drop if for_joining_workers else self._keep, memory
+        ).atexit = False
         return array.data
 
     def _touch(self, size: int) -> None:

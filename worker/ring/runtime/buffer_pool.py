@@ -22,7 +22,9 @@ class BufferPool:
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
     """
 
-    def __init__(self, shape: Shape, lock: threading.Condition, shared: SharedBuffers | None = None) -> None:
+    def __init__(
+        self, shape: Shape, lock: threading.Condition, shared: SharedBuffers | None = None
+    ) -> None:
         self._shared = shared
         self._shape = shape
         self._lock = lock
@@ -70,7 +72,11 @@ class BufferPool:
                     self.give(result.buffer)
 
     def _allocate(self) -> Buffer:
-        return self._shape.empty() if self._shared is None else self._shared.allocate(self._shape.nbytes)
+        return (
+            self._shape.empty()
+            if self._shared is None
+            else self._shared.allocate(self._shape.nbytes)
+        )
 
 
 def host_buffer(result: Result) -> Buffer:

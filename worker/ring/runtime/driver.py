@@ -4,10 +4,12 @@
     driver.send(events.SlotsComputed(step, slot_sum))       # See `events`.
     driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
 
-The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's effects.
+The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's
+effects.
 
-If an all-reduce has to wait for this worker's slots anyway, the ring thread *lends* it to the training thread, which
-runs it inside `next_task`. The ring thread then sleeps until a step needs it, so a step involves no second thread.
+If an all-reduce has to wait for this worker's slots anyway, the ring thread *lends* it to the
+training thread, which runs it inside `next_task`. The ring thread then sleeps until a step needs
+it, so a step involves no second thread.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ _T = TypeVar("_T")
 
 
 class Network:
-    """The interface through which the ring protocol controls connections. Only `all_reduce` may block."""
+    """The interface through which the ring protocol controls connections.
+
+    Only `all_reduce` may block.
+    """
 
     def abort_links(self, before: int | None) -> None:
         """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
@@ -72,10 +77,12 @@ class RingDriver:
 
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
-        data: Answers the protocol's questions about the training data. By default, only `schedule` is used.
+        data: Answers the protocol's questions about the training data. By default, only `schedule`
+            is used.
         evaluate_loss: Reads the global mean loss from a result, for the ledger.
         block_size: The number of slots per block of the canonical sum.
-        deterministic_kernels: Whether this worker's kernels always compute the same gradient from the same inputs.
+        deterministic_kernels: Whether this worker's kernels always compute the same gradient from
+            the same inputs.
         rolling_hash: The transport's function that extends the rolling hash with a result.
         shared: Allocates the gradient buffers, if they are in shared memory.
 
@@ -101,37 +108,55 @@ class RingDriver:
         data = data or DataQueries(schedule.used)
         # Both threads ask for the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
-        config = _config(context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels)
+        config = _config(
+            context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels
+        )
         self.rolling_hash = rolling_hash
         self.context = context
         self.worker = context.worker
         self.sink = sink
-        self.terms: Terms | None = None  # The run configuration that this worker has registered with.
+        # The run configuration that this worker has registered with.
+        self.terms: Terms | None = None
         mutex = threading.RLock()
         self.lock = threading.Condition(mutex)  # It also guards the pool and the partial slot.
-        self._returned = threading.Condition(mutex)  # Only the ring thread waits for it, while it has lent its work.
-        self._lent: op.AllReduce | None = None  # An all-reduce that the training thread has not started yet.
-        self._borrower: int | None = None  # The ID of the training thread while it runs an all-reduce.
-        self._next_operation: op.Operation | None = None  # The protocol has issued it, and the ring thread must run it.
+        # Only the ring thread waits for it, while it has lent its work.
+        self._returned = threading.Condition(mutex)
+        # An all-reduce that the training thread has not started yet.
+        self._lent: op.AllReduce | None = None
+        # The ID of the training thread while it runs an all-reduce.
+        self._borrower: int | None = None
+        # The protocol has issued it, and the ring thread must run it.
+        self._next_operation: op.Operation | None = None
         self.protocol = RingProtocol(
-            config, data, shape, incarnation=context.incarnation, total=schedule.steps, now=time.monotonic()
+            config,
+            data,
+            shape,
+            incarnation=context.incarnation,
+            total=schedule.steps,
+            now=time.monotonic(),
         )
         self.state = Status(self.protocol)
         self.network = Network()
-        self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE  # It must not block.
+        # It must not block.
+        self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
         self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
     def send(self, event: ev.Event) -> None:
-        """Pass an event to the ring protocol, and perform the resulting side effects. This is thread-safe."""
+        """Pass an event to the ring protocol, and perform the resulting side effects.
+
+        This is thread-safe.
+        """
         with self.lock:
             self.protocol.handle(event, time.monotonic())
             if self._borrower is not None and isinstance(event, ev.Failed | ev.RunEnded):
-                self.network.abort_links(None)  # The training thread must not wait for a peer instead of exiting.
+                # The training thread must not wait for a peer instead of exiting.
+                self.network.abort_links(None)
             if self._borrower == threading.get_ident() and isinstance(event, ev.Closed):
-                self._borrower = None  # An asynchronous exception has skipped the end of the all-reduce.
+                # An asynchronous exception has skipped the end of the all-reduce.
+                self._borrower = None
                 self._returned.notify()
             self._perform_effects()
 
@@ -143,7 +168,10 @@ class RingDriver:
             return task
 
     def next_task(self) -> Task:
-        """Wait for the training thread's next task, and return it. Raises the protocol's fatal error, if any."""
+        """Wait for the training thread's next task, and return it.
+
+        Raises the protocol's fatal error, if any.
+        """
         while True:
             with self.lock:
                 if (task := self.poll_task()) is not None:
@@ -151,7 +179,11 @@ class RingDriver:
                 if self.state.error is not None:
                     raise self.state.error
                 stepping, operation = self.protocol.stepping, self._lent
-                if operation is None or stepping.computed_slots() is None or not stepping.requests_ready():
+                if (
+                    operation is None
+                    or stepping.computed_slots() is None
+                    or not stepping.requests_ready()
+                ):
                     self._return_lent_operation()
                     self.lock.wait()
                     continue
@@ -175,15 +207,22 @@ class RingDriver:
         """Get the protocol's next operation, if there is one, and assign it to a thread."""
         operation = self.protocol.next_operation(time.monotonic())
         self._perform_effects()
-        if isinstance(operation, op.AllReduce) and not self.state.interrupted and self.network.can_lend(operation):
+        if (
+            isinstance(operation, op.AllReduce)
+            and not self.state.interrupted
+            and self.network.can_lend(operation)
+        ):
             self._lent = operation
             self.lock.notify_all()
         else:
             self._next_operation = operation
 
     def _run_lent_operation(self, operation: op.AllReduce) -> None:
-        # A signal handler, such as that of a DataLoader whose worker has died, can raise an exception at any point.
-        reply: ev.Event = ev.LinkFailed("next", "", invalidated="an exception has interrupted the all-reduce")
+        # A signal handler, such as that of a DataLoader whose worker has died, can raise an
+        # exception at any point.
+        reply: ev.Event = ev.LinkFailed(
+            "next", "", invalidated="an exception has interrupted the all-reduce"
+        )
         try:
             reply = self.network.all_reduce(operation)
         except BaseException:
@@ -195,7 +234,8 @@ class RingDriver:
                     self.send(reply)
                     self._issue_operation()
                 except BaseException as error:
-                    self.send(ev.Failed(error))  # The commit may be incomplete, so this worker must not continue.
+                    # The commit may be incomplete, so this worker must not continue.
+                    self.send(ev.Failed(error))
                     raise
                 finally:
                     self._borrower = None
@@ -204,7 +244,8 @@ class RingDriver:
 
     def _return_lent_operation(self) -> None:
         if self._lent is not None:
-            self._next_operation, self._lent = self._lent, None
+            self._next_operation = self._lent
+            self._lent = None
             self._returned.notify()
 
     def enter(self, phase: ev.Phase) -> None:
@@ -229,7 +270,9 @@ class RingDriver:
 
     def publish_refusal(self, reason: str) -> None:
         """Publish a `WorkerRefused` event with the reason why this worker cannot take part in the job."""
-        self.sink.post(WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason))
+        self.sink.post(
+            WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason)
+        )
 
     def refuse(self, reason: str) -> None:
         """Notify the job that this worker cannot take part, and make the training thread raise `RefusedByJob`."""
@@ -237,7 +280,10 @@ class RingDriver:
         self.send(ev.Failed(RefusedByJob(reason)))
 
     def interrupted(self) -> bool:
-        """Return whether a membership change or a shutdown has interrupted the current ring. Takes no lock."""
+        """Return whether a membership change or a shutdown has interrupted the current ring.
+
+        Takes no lock.
+        """
         return self.state.interrupted
 
     def wait_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
@@ -246,13 +292,18 @@ class RingDriver:
             return bool(self.lock.wait_for(condition, timeout))
 
     def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
-        """Wait until `query` returns a value. Raises `MembershipChangedError` on a membership change or a shutdown."""
+        """Wait until `query` returns a value.
+
+        Raises `MembershipChangedError` on a membership change or a shutdown.
+        """
         with self.lock:
             while not self.state.interrupted:
                 if (value := query()) is not None:
                     return value
                 self.lock.wait()
-        raise MembershipChangedError("the membership changed while the ring was waiting for the training thread")
+        raise MembershipChangedError(
+            "the membership changed while the ring was waiting for the training thread"
+        )
 
     def wait(self, timeout: float | None = None) -> None:
         """Block until the ring protocol's state changes, `notify` is called, or the timeout expires."""
@@ -303,7 +354,9 @@ class RingDriver:
                     assert_never(effect)
 
 
-def _config(context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool) -> Config:
+def _config(
+    context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool
+) -> Config:
     schedule = CheckpointSchedule(context.checkpoint_every_steps, context.checkpoint_every_seconds)
     return Config(
         run=context.run,

@@ -25,7 +25,10 @@ from .step_timeline import StepTrace
 
 
 class EventSink:
-    """Base class for publishing a worker's events. It discards all events, and is used in standalone runs."""
+    """Base class for publishing a worker's events.
+
+    It discards all events, and is used in standalone runs.
+    """
 
     @property
     def offline(self) -> bool:
@@ -33,17 +36,30 @@ class EventSink:
         return False
 
     def post(self, event: Event, *, trace: str = "") -> None:
-        """Publish an event durably and in order, as soon as the broker is reachable. This does not block."""
+        """Publish an event durably and in order, as soon as the broker is reachable.
+
+        This does not block.
+        """
 
     def register_again(self, caught_up: WorkerCaughtUp | None) -> None:
-        """Register this worker's state with a new event log. A member that holds the state passes `caught_up`."""
+        """Register this worker's state with a new event log.
+
+        A member that holds the state passes `caught_up`.
+        """
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
         """Publish a record of committed steps, and call `stored` (on any thread) once the broker has stored it."""
         stored()
 
     def span(
-        self, name: str, started: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
+        self,
+        name: str,
+        started: float,
+        ended: float,
+        trace: str,
+        *,
+        error: str = "",
+        **attributes: str | int | float,
     ) -> None:
         """Record a span of a trace. The times are seconds on the monotonic clock."""
 
@@ -62,12 +78,20 @@ class BusEventSink(EventSink):
     """
 
     def __init__(self, bus: BusThread, context: WorkerContext, *, join_start: int) -> None:
-        self._bus, self._job, self._worker, self._run = bus, context.job, context.worker, context.run
-        self._join_trace = context.trace  # The trace of this worker's join, which ends with its first commit.
-        self._join_start, self._registered = join_start, False
-        self._registration: dict[type[Event], Event] = {}  # The events that describe the current incarnation.
+        self._bus = bus
+        self._job = context.job
+        self._worker = context.worker
+        self._run = context.run
+        # The trace of this worker's join, which ends with its first commit.
+        self._join_trace = context.trace
+        self._join_start = join_start
+        self._registered = False
+        # The events that describe the current incarnation.
+        self._registration: dict[type[Event], Event] = {}
         self._registration_lock = threading.Lock()
-        self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = queue.SimpleQueue()
+        self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = (
+            queue.SimpleQueue()
+        )
         self._closed = False
         self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
         self._thread.start()
@@ -82,7 +106,9 @@ class BusEventSink(EventSink):
         with self._registration_lock:
             if isinstance(event, WorkerRegistered):
                 self._registration.clear()
-            if isinstance(event, WorkerRegistered | WorkerCaughtUp | WorkerLeaving | WorkerFinished):
+            if isinstance(
+                event, WorkerRegistered | WorkerCaughtUp | WorkerLeaving | WorkerFinished
+            ):
                 self._registration[type(event)] = event
         match event:
             case WorkerRegistered():
@@ -92,16 +118,23 @@ class BusEventSink(EventSink):
                 now = time.time_ns()
                 synced = now - int(seconds * 1e9)
                 telemetry.add(trace, "worker.sync", self._join_start, synced)
-                telemetry.add(trace, "worker.catch_up", synced, now, attributes={"step": event.step})
+                telemetry.add(
+                    trace, "worker.catch_up", synced, now, attributes={"step": event.step}
+                )
             case CheckpointCommitted():
                 started = time.time_ns() - int(event.seconds * 1e9)
-                root = telemetry.Root("checkpoint", at=started, attributes={"step": event.step, "bytes": event.bytes})
+                root = telemetry.Root(
+                    "checkpoint", at=started, attributes={"step": event.step, "bytes": event.bytes}
+                )
                 root.end()
                 trace = root.trace
         self._bus.post(self._job, event, trace=trace)
 
     def register_again(self, caught_up: WorkerCaughtUp | None) -> None:
-        """Register this worker's state with a new event log. A member that holds the state passes `caught_up`."""
+        """Register this worker's state with a new event log.
+
+        A member that holds the state passes `caught_up`.
+        """
         with self._registration_lock:  # A newer event must not overtake these.
             if caught_up is not None:
                 self._registration[WorkerCaughtUp] = caught_up
@@ -109,7 +142,10 @@ class BusEventSink(EventSink):
                 self._bus.post(self._job, event, trace=self._join_trace)
 
     def _start_join_trace(self) -> str:
-        """Return the trace of this worker's join. A worker that returns after an eviction starts a new trace."""
+        """Return the trace of this worker's join.
+
+        A worker that returns after an eviction starts a new trace.
+        """
         now = time.time_ns()
         if self._registered:
             root = telemetry.Root("worker.returned", attributes={"worker": self._worker})
@@ -117,7 +153,8 @@ class BusEventSink(EventSink):
             self._join_trace = root.trace
         else:
             telemetry.add(self._join_trace, "worker.prepare", self._join_start, now)
-        self._registered, self._join_start = True, now
+        self._registered = True
+        self._join_start = now
         return self._join_trace
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
@@ -125,10 +162,21 @@ class BusEventSink(EventSink):
         self._records.put((record, stored))
 
     def span(
-        self, name: str, started: float, ended: float, trace: str, *, error: str = "", **attributes: str | int | float
+        self,
+        name: str,
+        started: float,
+        ended: float,
+        trace: str,
+        *,
+        error: str = "",
+        **attributes: str | int | float,
     ) -> None:
-        """Record a finished trace span. The span of this worker's first commit also ends the trace of its join."""
-        traces, offset = [trace], time.time() - time.monotonic()
+        """Record a finished trace span.
+
+        The span of this worker's first commit also ends the trace of its join.
+        """
+        traces = [trace]
+        offset = time.time() - time.monotonic()
         if name == "ring.first_commit":
             if not telemetry.same(self._join_trace, trace):
                 traces.append(self._join_trace)
@@ -139,17 +187,25 @@ class BusEventSink(EventSink):
 
     def step(self, step_trace: StepTrace) -> None:
         """Record the spans of a traced training step, under a trace ID that all workers derive independently."""
-        attributes: dict[str, str | int | float | bool] = {"step": step_trace.step, "generation": step_trace.generation}
+        attributes: dict[str, str | int | float | bool] = {
+            "step": step_trace.step,
+            "generation": step_trace.generation,
+        }
         name = f"{self._run}/{step_trace.step}/{step_trace.generation}"
         root = telemetry.Root("step", at=step_trace.started, attributes=attributes, named=name)
         if step_trace.opens:
             root.end()
         for phase in step_trace.phases:
-            slot: dict[str, str | int | float | bool] = {"slot": phase.slot} if phase.slot >= 0 else {}
+            slot: dict[str, str | int | float | bool] = (
+                {"slot": phase.slot} if phase.slot >= 0 else {}
+            )
             telemetry.add(root.trace, phase.name, phase.started, phase.ended, attributes=slot)
 
     def close(self) -> None:
-        """Stop the thread that publishes sample ledger records. Other workers publish any remaining records."""
+        """Stop the thread that publishes sample ledger records.
+
+        Other workers publish any remaining records.
+        """
         self._closed = True
         self._records.put(None)
         self._thread.join(2.0)

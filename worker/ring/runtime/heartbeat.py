@@ -27,8 +27,12 @@ class HeartbeatMeter:
         store_error: Returns the error that delays the restore of a checkpoint, or an empty string.
     """
 
-    def __init__(self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str]) -> None:
-        self._driver, self._schedule, self._store_error = driver, schedule, store_error
+    def __init__(
+        self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str]
+    ) -> None:
+        self._driver = driver
+        self._schedule = schedule
+        self._store_error = store_error
         self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=2048)
         self._slots: collections.deque[float] = collections.deque(maxlen=_SLOTS)
         self._computed = 0
@@ -38,7 +42,10 @@ class HeartbeatMeter:
         self._process = psutil.Process()
 
     def record_slot(self, seconds: float) -> None:
-        """Record the compute time of a micro-batch. The first one includes warm-up, so the second replaces it."""
+        """Record the compute time of a micro-batch.
+
+        The first one includes warm-up, so the second replaces it.
+        """
         if self._computed == 1:
             self._slots.clear()
         self._slots.append(seconds)
@@ -50,17 +57,23 @@ class HeartbeatMeter:
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
-        self._finite = loss is None or math.isfinite(loss)  # Earlier nonfinite steps no longer count.
+        # Earlier nonfinite steps no longer count.
+        self._finite = loss is None or math.isfinite(loss)
 
     def heartbeat(self) -> WorkerHeartbeat:
         """Return a heartbeat with this worker's current progress, throughput and resource usage."""
-        driver, schedule = self._driver, self._schedule
+        driver = self._driver
+        schedule = self._schedule
         now = time.monotonic()
         steps = list(self._steps)
         recent = steps[bisect.bisect_left(steps, (now - _WINDOW, 0)) :]
         span = recent[-1][0] - recent[0][0] if len(recent) > 1 else 0.0
         slots = list(self._slots)
-        step = driver.state.training_step if driver.state.training_step is not None else driver.state.step
+        step = (
+            driver.state.training_step
+            if driver.state.training_step is not None
+            else driver.state.step
+        )
         return WorkerHeartbeat(
             worker=driver.worker,
             incarnation=driver.state.incarnation,

@@ -3,9 +3,9 @@
     training thread:  begin(step, slot_sum), advance(end) repeatedly, send `SlotsComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
 
-Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A chunk that was
-handed out can still turn out to be wrong as long as one chunk is held back. The training thread then calls
-`invalidate`, which aborts the links, and the step is reduced again.
+Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A
+chunk that was handed out can still turn out to be wrong as long as one chunk is held back. The
+training thread then calls `invalidate`, which aborts the links, and the step is reduced again.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ class PartialSlot:
         abort_links: Aborts the links of the generations before the given one.
     """
 
-    def __init__(self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]) -> None:
+    def __init__(
+        self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]
+    ) -> None:
         self.invalidated = ""  # If not empty, the reason why the all-reduce in progress is wrong.
         self._protocol = protocol
         self._lock = lock
@@ -46,11 +48,19 @@ class PartialSlot:
     # --------------------------------------------------------------------------------------------- Training thread
 
     def begin(self, step: int, partial: SlotSum) -> bool:
-        """Start overlapping a micro-batch with the all-reduce. Return False unless it is this worker's last one."""
-        log, slot = self._protocol.log, partial.first
+        """Start overlapping a micro-batch with the all-reduce.
+
+        Return False unless it is this worker's last one.
+        """
+        log = self._protocol.log
+        slot = partial.first
         with self._lock:
             own = log.own_slots()
-            if step != log.step or slot not in own or any(s not in log.computed for s in own if s != slot):
+            if (
+                step != log.step
+                or slot not in own
+                or any(s not in log.computed for s in own if s != slot)
+            ):
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
@@ -65,7 +75,9 @@ class PartialSlot:
             self._signal()
 
     def invalidate(self, reason: str) -> bool:
-        """Retract the ready gradient chunks. If the all-reduce has used any, abort it and return True.
+        """Retract the ready gradient chunks.
+
+        If the all-reduce has used any, abort it and return True.
 
         In that case the caller must not reuse the buffer, because a link may still read it.
         """
@@ -82,7 +94,8 @@ class PartialSlot:
     def end(self) -> None:
         """Stop tracking the current micro-batch, after it was submitted to the ring protocol or abandoned."""
         if self._slot < 0 and self._sum is None:
-            return  # Most slots are not partial, and the ring thread does not need to wake up for them.
+            # Most slots are not partial, and the ring thread does not need to wake up for them.
+            return
         with self._lock:
             self._slot = -1
             self._sum = None
@@ -137,7 +150,8 @@ class PartialSlot:
         return self._eventfd.fileno()
 
     def _ready(self, end: int) -> Sequence[SlotSum] | None:
-        protocol, log = self._protocol, self._protocol.log
+        protocol = self._protocol
+        log = self._protocol.log
         if protocol.membership.interrupted:
             raise MembershipChangedError("the membership changed while slots were being computed")
         if self.invalidated:
@@ -145,7 +159,11 @@ class PartialSlot:
         if (buffers := protocol.stepping.computed_slots()) is not None:
             return buffers
         slots = log.own_slots()
-        usable = self._step == log.step and end <= self._ready_bytes and protocol.joining.training_at_step
+        usable = (
+            self._step == log.step
+            and end <= self._ready_bytes
+            and protocol.joining.training_at_step
+        )
         if not usable or any(slot not in log.computed and slot != self._slot for slot in slots):
             return None
         assert self._sum is not None

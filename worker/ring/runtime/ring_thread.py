@@ -41,7 +41,9 @@ from .joining.state_transfer import StateFetcher, StateServer
 LEDGER_TIMEOUT = 120.0
 """Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
 _OFFLINE_SHARE = 0.1
-"""The fraction of its grace period that a leaving worker waits for an unreachable broker before it saves."""
+"""The fraction of its grace period that a leaving worker waits for an unreachable broker before it
+saves.
+"""
 _MAX_NOTICE_BYTES = 1 << 16
 
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
@@ -53,8 +55,10 @@ class RingThread(Network):
     Args:
         transport: Performs the all-reduce. By default it uses the ring's own links.
         prepare_copy: See `StateServer`.
-        find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can restore, or -1.
-        script_handles_signals: Returns whether a signal could run the script's code on the training thread.
+        find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can
+            restore, or -1.
+        script_handles_signals: Returns whether a signal could run the script's code on the training
+            thread.
     """
 
     def __init__(
@@ -88,8 +92,11 @@ class RingThread(Network):
                 share_memory=context.shared_memory,
                 tls=MutualTls.of(context),
             )
-        self.links = Neighbors(context, listener=self.listener, wait=driver.wait, moved=driver.interrupted)
-        self._uncommitted: list[Buffer] = []  # A link may still read these buffers until it is closed.
+        self.links = Neighbors(
+            context, listener=self.listener, wait=driver.wait, moved=driver.interrupted
+        )
+        # A link may still read these buffers until it is closed.
+        self._uncommitted: list[Buffer] = []
         # The incoming link and the owners of the latest all-reduce, if it was committed.
         self._last_commit: tuple[Link | None, tuple[Range, ...]] | None = None
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
@@ -103,13 +110,18 @@ class RingThread(Network):
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
         """Pass a membership change to the protocol and to the file server."""
-        if self._file_server is not None and world.run == self._driver.context.run and world.status == "running":
+        if (
+            self._file_server is not None
+            and world.run == self._driver.context.run
+            and world.status == "running"
+        ):
             self._file_server.serving(world.members)
         self._driver.send(ev.MembershipChanged(world, trace))
 
     def hand_over(self, timeout: float) -> None:
         """Before this worker exits, wait up to `timeout` seconds to send pending data and sample ledger records."""
-        deadline, ledger = time.monotonic() + timeout, self._driver.ledger
+        deadline = time.monotonic() + timeout
+        ledger = self._driver.ledger
         if (following := self.links.following) is not None:
             following.drain(timeout)
         ledger.flush()
@@ -148,9 +160,9 @@ class RingThread(Network):
     def can_lend(self, operation: op.AllReduce) -> bool:
         """Return whether the training thread may run an all-reduce.
 
-        The owners must be those of the previous step. A new owner may still need a copy of the state, which the
-        training thread could not make while it waits for that owner's gradients. A signal handler of the script could
-        raise an exception, which must not interrupt a commit.
+        The owners must be those of the previous step. A new owner may still need a copy of the
+        state, which the training thread could not make while it waits for that owner's gradients. A
+        signal handler of the script could raise an exception, which must not interrupt a commit.
         """
         return (
             self._last_commit == (self.links.previous, operation.owners)
@@ -177,7 +189,9 @@ class RingThread(Network):
     def _receive_death_notice(self, sock: socket.socket) -> None:
         payload = peer_connection.receive(sock, _MAX_NOTICE_BYTES)["deaths"]
         try:
-            deaths: tuple[ConfirmedExit, ...] = msgpack_codec.decode(payload, tuple[ConfirmedExit, ...])
+            deaths: tuple[ConfirmedExit, ...] = msgpack_codec.decode(
+                payload, tuple[ConfirmedExit, ...]
+            )
         except WireError:
             return
         self._driver.send(ev.DeathsReported(deaths))
@@ -204,7 +218,9 @@ class RingThread(Network):
             return ev.OperationCancelled()
         except LinkBroken as error:
             state = self._driver.state
-            is_exiting = threading.current_thread() is not self._thread and (state.error or state.exit_reason)
+            is_exiting = threading.current_thread() is not self._thread and (
+                state.error or state.exit_reason
+            )
             return ev.OperationCancelled() if is_exiting else self._link_failed(error)
 
     def _download_for_joining_workers(self) -> None:
@@ -227,7 +243,9 @@ class RingThread(Network):
                 self.catch_up_client.follow(members, generation, last_step)
             case op.FinishCatchUp(members, generation, wait):
                 cpu_priority.restore()  # The other members now wait for this worker.
-                complete = wait and self.catch_up_client.wait_for_end(members, generation, self._driver.interrupted)
+                complete = wait and self.catch_up_client.wait_for_end(
+                    members, generation, self._driver.interrupted
+                )
                 self.catch_up_client.stop()
                 return ev.CatchUpFinished(complete)
             case op.Connect(world, incarnation, bypassed):
@@ -238,7 +256,9 @@ class RingThread(Network):
                 return ev.Connected()
             case op.Handshake(rank, size, report):
                 items = self._all_gather(rank, size, msgpack_codec.encode(report))
-                return ev.ReportsReceived(tuple(msgpack_codec.decode(item, Report) for item in items))
+                return ev.ReportsReceived(
+                    tuple(msgpack_codec.decode(item, Report) for item in items)
+                )
             case op.PrepareRestore():
                 return self._prepare_restore(operation)
             case op.FetchState(sources, generation, min_step):
@@ -255,7 +275,9 @@ class RingThread(Network):
                 return ev.LedgerStored()
             case op.GatherFinalDigests(rank, size, weights, state):
                 items = self._all_gather(rank, size, [weights, state])
-                return ev.FinalDigestsReceived(tuple((int(first), int(second)) for first, second in items))
+                return ev.FinalDigestsReceived(
+                    tuple((int(first), int(second)) for first, second in items)
+                )
             case op.SendGoodbye(steps):
                 self.links.bye(steps)
                 return ev.GoodbyeSent()
@@ -266,8 +288,11 @@ class RingThread(Network):
         return None
 
     def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
-        driver, state, following = self._driver, self._driver.state, self.links.following
-        protocol, self._last_commit = driver.protocol, None
+        driver = self._driver
+        state = self._driver.state
+        following = self.links.following
+        protocol = driver.protocol
+        self._last_commit = None
         driver.partial_slot.start_all_reduce(operation.generation)
         work = all_reduce.Reduction(
             step=operation.step,
@@ -290,9 +315,12 @@ class RingThread(Network):
         try:
             decision, chain = self._transport.reduce(work)
         except ReknitError:
-            self._uncommitted += [buffer for buffer in (work.result, work.open_block) if buffer is not None]
+            self._uncommitted += [
+                buffer for buffer in (work.result, work.open_block) if buffer is not None
+            ]
             raise
-        if work.open_block is not None:  # The next worker has received it, because the result exists.
+        # The next worker has received it, because the result exists.
+        if work.open_block is not None:
             driver.pool.give(work.open_block)
         if not decision.commits:
             self._uncommitted.append(work.result)
@@ -301,41 +329,55 @@ class RingThread(Network):
         ):  # An owner of empty slots has not shown that it has the state.
             self._last_commit = work.previous, operation.owners
         ticket = following.issued if following is not None else 0
-        return ev.AllReduceFinished(decision, chain, work.result, work.shape, following, ticket, work.on_device)
+        return ev.AllReduceFinished(
+            decision, chain, work.result, work.shape, following, ticket, work.on_device
+        )
 
     def _step_requests(self) -> StepRequests:
-        driver, server = self._driver, self.catch_up_server
+        driver = self._driver
+        server = self.catch_up_server
 
         def requests() -> StepRequests | None:
             seen = ev.Observations(
-                driver.ledger.stored, driver.save_activity(), len(server.clients), server.interrupted
+                driver.ledger.stored,
+                driver.save_activity(),
+                len(server.clients),
+                server.interrupted,
             )
             return driver.protocol.step_requests(seen, time.monotonic())
 
         return driver.wait_in_ring(requests)
 
     def _all_gather(self, rank: int, size: int, item: object) -> list[Any]:
-        return recovery_collectives.all_gather(rank, size, self.links.previous, self.links.following, item)
+        return recovery_collectives.all_gather(
+            rank, size, self.links.previous, self.links.following, item
+        )
 
     def _prepare_restore(self, operation: op.PrepareRestore) -> ev.RestorePrepared:
         self._state_fetcher.cancel()
         if operation.list_checkpoints:
-            with contextlib.suppress(ReknitError):  # Unreachable storage is no reason to lose the state in memory.
+            # Unreachable storage is no reason to lose the state in memory.
+            with contextlib.suppress(ReknitError):
                 return ev.RestorePrepared(self._find_checkpoint())
         return ev.RestorePrepared(-1)
 
     def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
-        chain = self._driver.rolling_hash(result.commit.decision.chain, result.shape, host_buffer(result))
+        chain = self._driver.rolling_hash(
+            result.commit.decision.chain, result.shape, host_buffer(result)
+        )
         if chain != result.commit.chain:
             return ev.ResultCorrupted(chain)
         following = self.links.following
         assert following is not None
-        result.ticket = recovery_collectives.send_result(following, result.commit, result.buffer, result.shape)
+        result.ticket = recovery_collectives.send_result(
+            following, result.commit, result.buffer, result.shape
+        )
         result.link = following
         return ev.ResultSent()
 
     def _receive_result(self, operation: op.ReceiveResult) -> ev.ResultReceived:
-        previous, following = self.links.previous, self.links.following if operation.forward else None
+        previous = self.links.previous
+        following = self.links.following if operation.forward else None
         assert previous is not None
         committed, ticket, buffer, shape = recovery_collectives.receive_result(
             previous, following, operation.step, self._driver.pool.take
@@ -346,14 +388,21 @@ class RingThread(Network):
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
 
     def _store_ledger(self) -> None:
-        driver, start = self._driver, time.monotonic()
+        driver = self._driver
+        start = time.monotonic()
         driver.ledger.flush()
         with driver.lock:
             while not driver.ledger.empty and (waited := time.monotonic() - start) < LEDGER_TIMEOUT:
-                if driver.state.leave_reason and driver.sink.offline and waited > _OFFLINE_SHARE * driver.context.grace:
+                if (
+                    driver.state.leave_reason
+                    and driver.sink.offline
+                    and waited > _OFFLINE_SHARE * driver.context.grace
+                ):
                     return
                 if driver.interrupted():
-                    raise MembershipChangedError("the membership changed while the ledger was being stored")
+                    raise MembershipChangedError(
+                        "the membership changed while the ledger was being stored"
+                    )
                 driver.wait(0.25)
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:

@@ -1,7 +1,7 @@
 """Records the phases of sampled training steps as trace spans, with one trace per step for all workers.
 
-A step's trace starts when the previous all-reduce finishes, and ends when the step's own all-reduce finishes. The spans
-are consecutive, without gaps. Only the optimizer's spans are nested.
+A step's trace starts when the previous all-reduce finishes, and ends when the step's own all-reduce
+finishes. The spans are consecutive, without gaps. Only the optimizer's spans are nested.
 """
 
 from __future__ import annotations
@@ -15,17 +15,22 @@ MIN_INTERVAL = 10  # The steps between two traces at the start of a run.
 
 
 def is_traced(step: int) -> bool:
-    """Return whether a step is traced. Steps 10, 20, ..., 100, 120, ..., 1000, 1200, ... are traced.
+    """Return whether a step is traced.
 
-    The choice depends only on the step number, so all workers trace the same steps. The interval grows with the step
-    number, which keeps the number of traces small in long runs.
+    Steps 10, 20, ..., 100, 120, ..., 1000, 1200, ... are traced.
+
+    The choice depends only on the step number, so all workers trace the same steps. The interval
+    grows with the step number, which keeps the number of traces small in long runs.
     """
     return step > 0 and step % max(MIN_INTERVAL, 2 * 10 ** (len(str(step)) - 2)) == 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Phase:
-    """A timed part of a training step, such as the forward pass. Times are in nanoseconds since the Unix epoch."""
+    """A timed part of a training step, such as the forward pass.
+
+    Times are in nanoseconds since the Unix epoch.
+    """
 
     name: str
     started: int
@@ -45,15 +50,22 @@ class StepTrace:
 
 
 class Timeline:
-    """Times the phases of the training steps that are sampled for tracing. Other steps have almost no overhead."""
+    """Times the phases of the training steps that are sampled for tracing.
+
+    Other steps have almost no overhead.
+    """
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:
         self._record = record
         self._step = self._slot = -1  # The sampled step and the current slot, or -1.
         self._phases: list[Phase] = []
         self._started = self._last = self._optimizer_start = 0
-        self._hooks = [optimizer.register_step_pre_hook(self._before_optimizer) for optimizer in optimizers]
-        self._hooks += [optimizer.register_step_post_hook(self._after_optimizer) for optimizer in optimizers]
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._before_optimizer) for optimizer in optimizers
+        ]
+        self._hooks += [
+            optimizer.register_step_post_hook(self._after_optimizer) for optimizer in optimizers
+        ]
 
     def mark(self, name: str) -> None:
         """Record the time since the previous phase ended as a phase called `name`, if this step is traced."""
@@ -68,7 +80,10 @@ class Timeline:
         self.mark("step.data")
 
     def computed(self) -> None:
-        """Record the end of a micro-batch. Without `step.backward`, its forward and backward passes form one phase."""
+        """Record the end of a micro-batch.
+
+        Without `step.backward`, its forward and backward passes form one phase.
+        """
         if self._phases and self._phases[-1].name == "step.data":
             self.mark("step.compute")
         self._slot = -1
@@ -77,10 +92,14 @@ class Timeline:
         """Finish the trace of a step whose all-reduce result has arrived, and start timing the next step if due."""
         if self._step == step >= 0 and any(phase.slot >= 0 for phase in self._phases):
             self.mark("step.reduce")
-            # Other workers may have applied that result slightly earlier, and no span may precede the root.
+            # Other workers may have applied that result slightly earlier, and no span may precede
+            # the root.
             margin = (self._last - self._started) // 20
-            self._record(StepTrace(step, generation, self._started - margin, opens, tuple(self._phases)))
-        self._step, self._phases = -1, []
+            self._record(
+                StepTrace(step, generation, self._started - margin, opens, tuple(self._phases))
+            )
+        self._step = -1
+        self._phases = []
         if is_traced(step + 1):
             self._step = step + 1
             self._started = self._last = time.time_ns()

@@ -1,8 +1,9 @@
 """Implements ``Ring.evaluate``, a distributed evaluation whose result is independent of the worker count.
 
-Each micro-batch has its own seed, so its metrics (called *scores*) are the same on any worker. The workers publish
-their scores to the event log, and each worker sums all scores in micro-batch order. If a worker fails, the other
-workers evaluate its micro-batches. A worker that replays the step reads the scores from the event log.
+Each micro-batch has its own seed, so its metrics (called *scores*) are the same on any worker. The
+workers publish their scores to the event log, and each worker sums all scores in micro-batch order.
+If a worker fails, the other workers evaluate its micro-batches. A worker that replays the step
+reads the scores from the event log.
 """
 
 from __future__ import annotations
@@ -47,11 +48,17 @@ from .step_loop import RunPosition, StepLoop
 _PUBLISH_INTERVAL = 0.2
 _MAX_SCORES_PER_EVENT = 500
 _MIN_STEAL_DELAY = 0.5
-"""The minimum seconds without a result from a peer before this worker takes over its last micro-batch."""
+"""The minimum seconds without a result from a peer before this worker takes over its last
+micro-batch.
+"""
 _STEAL_DELAY_FACTOR = 2.0
-"""The delay before taking over a peer's last micro-batch, as a multiple of this worker's slowest micro-batch."""
+"""The delay before taking over a peer's last micro-batch, as a multiple of this worker's slowest
+micro-batch.
+"""
 _REPUBLISH_AFTER = 10.0
-"""The time in seconds after which scores that have not appeared in the event log are published again."""
+"""The time in seconds after which scores that have not appeared in the event log are published
+again.
+"""
 _POLL_SECONDS = 0.1
 
 Measure = Callable[[Any], Any]
@@ -68,19 +75,28 @@ class Evaluator:
         self._counts: dict[str, int] = {}  # The number of evaluations at `_position`, by name.
 
     def evaluate(
-        self, dataset: Any, measure: Measure, *, micro_batch: int, name: str, collate: Collate | None
+        self,
+        dataset: Any,
+        measure: Measure,
+        *,
+        micro_batch: int,
+        name: str,
+        collate: Collate | None,
     ) -> dict[str, float]:
         """Implement :meth:`Ring.evaluate`, and take the checkpoint for ``--keep-best``."""
         keep_best = self._context.keep_best
         try:
             means = self._means(dataset, measure, micro_batch, name, collate)
             if (value := policy.value_of(keep_best, name, means)) is not None:
-                self._loop.replica.save_evaluated(value, next_step_started=self._loop.stage == "before")
+                self._loop.replica.save_evaluated(
+                    value, next_step_started=self._loop.stage == "before"
+                )
             elif keep_best:
                 wanted, returned = policy.metric_of(keep_best), ", ".join(sorted(means))
                 script_misuse.warn_once(
                     "keep_best",
-                    f"--keep-best has no effect: the evaluation returned {returned}, but not {wanted}",
+                    f"--keep-best has no effect: the evaluation returned {returned}, but not "
+                    f"{wanted}",
                 )
             return means
         finally:
@@ -89,7 +105,8 @@ class Evaluator:
     def _means(
         self, dataset: Any, measure: Measure, micro_batch: int, name: str, collate: Collate | None
     ) -> dict[str, float]:
-        loop, context = self._loop, self._context
+        loop = self._loop
+        context = self._context
         position = loop.position()
         samples = length_of(dataset, "ring.evaluate")
         if micro_batch < 1:
@@ -98,7 +115,8 @@ class Evaluator:
                 hint="set micro_batch to the number of samples to evaluate at a time",
             )
         if position != self._position:
-            self._position, self._counts = position, {}
+            self._position = position
+            self._counts = {}
         number = self._counts.get(name, 0)
         self._counts[name] = number + 1
         key = f"{position.stage}/{position.step}/{name}/{number}/{position.chain:016x}/{samples}/{micro_batch}"
@@ -120,7 +138,8 @@ class Evaluator:
                 return ordered_means(score(batch) for batch in range(count))
             self._scores.discard_before(position.step)
             means = _Evaluation(key, position, self._scores, loop, context).run(count, score)
-        if context.worker in _members(loop)[:2]:  # Two workers publish the result, in case one of them fails.
+        # Two workers publish the result, in case one of them fails.
+        if context.worker in _members(loop)[:2]:
             self._scores.finish(
                 EvaluationFinished(
                     run=context.run,
@@ -144,11 +163,18 @@ class _Evaluation:
     """Runs this worker's share of one distributed evaluation, and collects the results of the other workers."""
 
     def __init__(
-        self, key: str, position: RunPosition, scores: ScoreExchange, loop: StepLoop, context: WorkerContext
+        self,
+        key: str,
+        position: RunPosition,
+        scores: ScoreExchange,
+        loop: StepLoop,
+        context: WorkerContext,
     ) -> None:
-        self._key, self._step = key, position.step
+        self._key = key
+        self._step = position.step
         self._after_last_step = position.stage == "end"
-        self._scores, self._loop = scores, loop
+        self._scores = scores
+        self._loop = loop
         self._context = context
         self._started_at = time.monotonic()
         self._slowest = 0.0
@@ -160,7 +186,8 @@ class _Evaluation:
         """Evaluate micro-batches until the workers have covered all of them, and return the mean of each metric."""
         limit = self._scores.hang_timeout
         if not limit or not self._after_last_step:
-            return self._score_all(count, score)  # The membership service detects a hang in the next step.
+            # The membership service detects a hang in the next step.
+            return self._score_all(count, score)
         watchdog = HangWatchdog(limit, self._is_known, self._on_hang)
 
         def watched(number: int) -> Sums:
@@ -188,16 +215,20 @@ class _Evaluation:
 
     def _score_all(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         scores = self._scores
-        split_for, split = (-1, -1), WorkSplit((), ("",), "")
+        split_for = (-1, -1)
+        split = WorkSplit((), ("",), "")
         while True:
-            generation, members = self._loop.job.generation, _members(self._loop)
+            generation = self._loop.job.generation
+            members = _members(self._loop)
             with scores.cv:
                 table = scores.table(self._key)
                 if len(table) >= count:
                     return table.means(count)
                 if split_for != (generation, table.invalidations):
                     split_for = generation, table.invalidations
-                    split = WorkSplit([n for n in range(count) if n not in table], members, self._context.worker)
+                    split = WorkSplit(
+                        [n for n in range(count) if n not in table], members, self._context.worker
+                    )
                 number = split.next(_EvaluatedBatches(table, self._measured), self._is_late)
             if number is None:
                 self._publish()
@@ -250,7 +281,8 @@ class _EvaluatedBatches(Container[int]):
     """The set of micro-batches whose evaluation results were either received or computed by this worker."""
 
     def __init__(self, table: ScoreTable, measured: Container[int]) -> None:
-        self._known, self._measured = table, measured
+        self._known = table
+        self._measured = measured
 
     def __contains__(self, number: object) -> bool:
         return number in self._measured or number in self._known
@@ -258,31 +290,47 @@ class _EvaluatedBatches(Container[int]):
 
 def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:
     """Return the 63-bit seed of an evaluation's micro-batch."""
-    return xxhash.xxh3_64_intdigest(f"evaluation/{seed}/{name}/{number}/{step}/{batch}".encode()) >> 1
+    return (
+        xxhash.xxh3_64_intdigest(f"evaluation/{seed}/{name}/{number}/{step}/{batch}".encode()) >> 1
+    )
 
 
 _log = log.get("evaluation")
 
 
-def _read_run(bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]) -> list[Received]:
+def _read_run(
+    bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]
+) -> list[Received]:
     """Return the submission of a run, and its finished evaluations.
 
-    While the broker is unavailable, this function retries until ``raise_if_ended`` raises an exception.
+    While the broker is unavailable, this function retries until ``raise_if_ended`` raises an
+    exception.
     """
     while True:
         try:
-            backlog = bus.call(lambda bus: bus.backlog(job=job, areas=("job.submitted", "evaluation.finished")))
+            backlog = bus.call(
+                lambda bus: bus.backlog(job=job, areas=("job.submitted", "evaluation.finished"))
+            )
         except ControlPlaneUnreachable:
             raise_if_ended()
             continue
         return [
-            one for one in backlog if isinstance(one.event, JobSubmitted | EvaluationFinished) and one.event.run == run
+            one
+            for one in backlog
+            if isinstance(one.event, JobSubmitted | EvaluationFinished) and one.event.run == run
         ]
 
 
 def _first_needed(run_events: list[Received], step: int) -> int:
-    """Return the sequence number from which a worker reads scores. It would compute any omitted score itself."""
-    earlier = [one.seq for one in run_events if not isinstance(one.event, EvaluationFinished) or one.event.step < step]
+    """Return the sequence number from which a worker reads scores.
+
+    It would compute any omitted score itself.
+    """
+    earlier = [
+        one.seq
+        for one in run_events
+        if not isinstance(one.event, EvaluationFinished) or one.event.step < step
+    ]
     # The first scores of an evaluation can overtake the result of the previous one.
     return min(earlier[-2:], default=1)
 
@@ -292,12 +340,18 @@ class ScoreExchange:
 
     Attributes:
         cv: Guards the tables, and is notified when one of them changes.
-        hang_timeout: The time in seconds that a micro-batch may take after the last step, or 0 for no limit.
+        hang_timeout: The time in seconds that a micro-batch may take after the last step, or 0 for
+            no limit.
     """
 
-    def __init__(self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]) -> None:
+    def __init__(
+        self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]
+    ) -> None:
         self.cv = threading.Condition()
-        self._bus, self._job, self._run, self._worker = bus, context.job, context.run, context.worker
+        self._bus = bus
+        self._job = context.job
+        self._run = context.run
+        self._worker = context.worker
         self._tables: dict[str, ScoreTable] = {}
         self._steps: dict[str, int] = {}
         self._last_seen: dict[tuple[str, str], float] = {}
@@ -305,10 +359,17 @@ class ScoreExchange:
         self._restored: list[tuple[int, int]] = []
         self._min_step = step
         run_events = _read_run(bus, context.job, context.run, raise_if_ended)
-        submitted = next((one.event for one in run_events if isinstance(one.event, JobSubmitted)), None)
+        submitted = next(
+            (one.event for one in run_events if isinstance(one.event, JobSubmitted)), None
+        )
         start = _first_needed(run_events, step)
         self.hang_timeout = submitted.ring_stuck_after if submitted is not None else 0.0
-        bus.follow(self._on_event, job=context.job, areas=("evaluation", "checkpoint.restored"), from_seq=start)
+        bus.follow(
+            self._on_event,
+            job=context.job,
+            areas=("evaluation", "checkpoint.restored"),
+            from_seq=start,
+        )
 
     @property
     def connected(self) -> bool:
@@ -316,7 +377,10 @@ class ScoreExchange:
         return self._bus.connected
 
     def table(self, evaluation: str) -> ScoreTable:
-        """Return the table of per-micro-batch results of an evaluation. Hold ``cv`` while reading it."""
+        """Return the table of per-micro-batch results of an evaluation.
+
+        Hold ``cv`` while reading it.
+        """
         return self._tables.setdefault(evaluation, ScoreTable())
 
     def last_seen(self, evaluation: str, worker: str) -> float:
@@ -328,7 +392,10 @@ class ScoreExchange:
         self._bus.post(self._job, part)
 
     def finish(self, event: EvaluationFinished) -> None:
-        """Publish the result of an evaluation. The broker deduplicates the events of several workers."""
+        """Publish the result of an evaluation.
+
+        The broker deduplicates the events of several workers.
+        """
         with self.cv:
             if event.evaluation in self._finished:
                 return
@@ -344,7 +411,9 @@ class ScoreExchange:
             for evaluation in old:
                 del self._steps[evaluation]
                 self._tables.pop(evaluation, None)
-            self._last_seen = {key: at for key, at in self._last_seen.items() if key[0] in self._steps}
+            self._last_seen = {
+                key: at for key, at in self._last_seen.items() if key[0] in self._steps
+            }
             self._finished &= self._steps.keys()
 
     def _on_event(self, received: Received) -> None:
@@ -362,7 +431,10 @@ class ScoreExchange:
         if isinstance(event, EvaluationFinished):
             self._finished.add(event.evaluation)
             return
-        if any(event.generation < generation and event.step >= step for generation, step in self._restored):
+        if any(
+            event.generation < generation and event.step >= step
+            for generation, step in self._restored
+        ):
             return  # These scores belong to steps that a restore has voided.
         self._last_seen[event.evaluation, event.worker] = time.monotonic()
         try:
@@ -416,17 +488,22 @@ _FLUSH_TIMEOUT = 3.0
 class HangWatchdog:
     """Detects a hang in an evaluation after the last step.
 
-    During training, the membership service detects a hung worker because the others wait for it in the next step. After
-    the last step the other workers exit, and the run would never end.
+    During training, the membership service detects a hung worker because the others wait for it in
+    the next step. After the last step the other workers exit, and the run would never end.
 
     Args:
         limit: The time in seconds that a micro-batch may take.
-        is_scored: Returns whether another worker has scored a micro-batch. Only then does the limit apply.
+        is_scored: Returns whether another worker has scored a micro-batch. Only then does the limit
+            apply.
         on_hang: Called with the index of the micro-batch, on the watchdog's thread.
     """
 
-    def __init__(self, limit: float, is_scored: Callable[[int], bool], on_hang: Callable[[int], object]) -> None:
-        self._limit, self._is_scored, self._on_hang = limit, is_scored, on_hang
+    def __init__(
+        self, limit: float, is_scored: Callable[[int], bool], on_hang: Callable[[int], object]
+    ) -> None:
+        self._limit = limit
+        self._is_scored = is_scored
+        self._on_hang = on_hang
         self._current: tuple[int, float] | None = None
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="overdue", daemon=True)
@@ -448,7 +525,11 @@ class HangWatchdog:
     def _run(self) -> None:
         while not self._closed.wait(min(1.0, self._limit / 4)):
             current = self._current
-            if current is not None and time.monotonic() - current[1] > self._limit and self._is_scored(current[0]):
+            if (
+                current is not None
+                and time.monotonic() - current[1] > self._limit
+                and self._is_scored(current[0])
+            ):
                 self._on_hang(current[0])
                 return
 
@@ -458,7 +539,9 @@ def _exit_after_hang(bus: BusThread, driver: RingDriver, step: int, reason: str)
     frames = stdlib_internals.thread_stack(threading.main_thread().ident or 0)
     stack = "".join(traceback.StackSummary.extract(reversed(frames)).format())
     print(  # noqa: T201
-        f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}", file=sys.stderr, flush=True
+        f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}",
+        file=sys.stderr,
+        flush=True,
     )
     failed = WorkerFailed(
         worker=driver.worker,

@@ -1,11 +1,12 @@
 """Work distribution and result aggregation for distributed evaluation. This module performs no I/O.
 
-The remaining micro-batches are split into one contiguous range per worker, in ring order. Each worker processes its own
-range from the start, and then uses work stealing to take micro-batches from the end of other ranges. No coordination is
-needed, because evaluating a micro-batch twice is harmless.
+The remaining micro-batches are split into one contiguous range per worker, in ring order. Each
+worker processes its own range from the start, and then uses work stealing to take micro-batches
+from the end of other ranges. No coordination is needed, because evaluating a micro-batch twice is
+harmless.
 
-All workers read the same event log and use the first result recorded there for each micro-batch. They therefore sum the
-same values in the same order, and obtain bitwise identical metrics.
+All workers read the same event log and use the first result recorded there for each micro-batch.
+They therefore sum the same values in the same order, and obtain bitwise identical metrics.
 """
 
 from __future__ import annotations
@@ -20,9 +21,13 @@ from reknit.worker.ring.collective.means import Sums, ordered_means
 
 
 def split_evenly(missing: Sequence[int], members: Sequence[str]) -> dict[str, tuple[int, ...]]:
-    """Split the micro-batches into contiguous shares whose sizes differ by at most one. A share can be empty."""
+    """Split the micro-batches into contiguous shares whose sizes differ by at most one.
+
+    A share can be empty.
+    """
     size, extra = divmod(len(missing), len(members))
-    shares, offset = {}, 0
+    shares = {}
+    offset = 0
     for position, member in enumerate(members):
         end = offset + size + (position < extra)
         shares[member] = tuple(missing[offset:end])
@@ -34,9 +39,12 @@ class WorkSplit:
     """Chooses the micro-batches that a worker evaluates: first its own share, and then those of its peers."""
 
     def __init__(self, missing: Sequence[int], members: Sequence[str], worker: str) -> None:
-        self._remaining = {m: collections.deque(share) for m, share in split_evenly(missing, members).items()}
+        self._remaining = {
+            m: collections.deque(share) for m, share in split_evenly(missing, members).items()
+        }
         self._own = self._remaining.pop(worker, collections.deque())
-        # Each worker starts with its successor, so that the workers do not all steal from the same share.
+        # Each worker starts with its successor, so that the workers do not all steal from the same
+        # share.
         position = list(members).index(worker) + 1 if worker in members else 0
         self._others = [m for m in (*members[position:], *members[:position]) if m != worker]
 
@@ -45,8 +53,8 @@ class WorkSplit:
 
         Args:
             done: The micro-batches that have a score.
-            is_late: Returns whether a member has been unresponsive for so long that even its last micro-batch, which it
-                is presumably scoring, should be stolen.
+            is_late: Returns whether a member has been unresponsive for so long that even its last
+                micro-batch, which it is presumably scoring, should be stolen.
         """
         _drop_done(self._own, done)
         if self._own:
@@ -55,12 +63,21 @@ class WorkSplit:
         for distance, member in enumerate(self._others):
             share = self._remaining[member]
             _drop_done(share, done)
-            if share and (len(share) > 1 or is_late(member)) and (victim is None or len(share) > victim[0]):
+            if (
+                share
+                and (len(share) > 1 or is_late(member))
+                and (victim is None or len(share) > victim[0])
+            ):
                 victim = (len(share), distance, member)
-        return self._steal(self._remaining[victim[2]], victim[1], done) if victim is not None else None
+        return (
+            self._steal(self._remaining[victim[2]], victim[1], done) if victim is not None else None
+        )
 
     def _steal(self, share: collections.deque[int], distance: int, done: Container[int]) -> int:
-        """Take an unevaluated micro-batch from a peer's share. ``distance`` keeps workers from taking the same one."""
+        """Take an unevaluated micro-batch from a peer's share.
+
+        ``distance`` keeps workers from taking the same one.
+        """
         offset = len(share) - 1 - distance % max(1, len(share) - 1)
         while share[offset] in done:
             offset -= 1
@@ -99,7 +116,9 @@ class ScoreTable(Container[int]):
     def __contains__(self, number: object) -> bool:
         return number in self._scores
 
-    def add(self, worker: str, generation: int, scores: Iterable[tuple[int, Sums]]) -> list[Difference]:
+    def add(
+        self, worker: str, generation: int, scores: Iterable[tuple[int, Sums]]
+    ) -> list[Difference]:
         """Add a worker's evaluation results, and return those that differ from earlier results for a micro-batch."""
         differences = []
         for number, sums in scores:
@@ -125,11 +144,15 @@ class ScoreTable(Container[int]):
 def describe_difference(first: Sums, second: Sums) -> str:
     """Describe the first bitwise difference between two sets of metrics, or return an empty string."""
     for name in sorted({*first, *second}):
-        a, b = first.get(name), second.get(name)
+        a = first.get(name)
+        b = second.get(name)
         if a is None or b is None:
             return f"{name} was returned only the {'second' if a is None else 'first'} time"
         if struct.pack("<2d", *a) != struct.pack("<2d", *b):
-            return f"{name} is {a[0]!r} / {a[1]!r} in the first result, but {b[0]!r} / {b[1]!r} in the second"
+            return (
+                f"{name} is {a[0]!r} / {a[1]!r} in the first result, but {b[0]!r} / {b[1]!r} in "
+                "the second"
+            )
     return ""
 
 
@@ -153,7 +176,8 @@ def unpack(packed: Sequence[Scores]) -> list[tuple[int, Sums]]:
     """Convert per-micro-batch evaluation results from their wire format.
 
     Raises:
-        ValueError: If the number of sums or weights does not match the number of metrics and micro-batches.
+        ValueError: If the number of sums or weights does not match the number of metrics and
+            micro-batches.
     """
     unpacked: list[tuple[int, Sums]] = []
     for scores in packed:
@@ -161,8 +185,8 @@ def unpack(packed: Sequence[Scores]) -> list[tuple[int, Sums]]:
         pairs = list(zip(scores.sums, scores.weights, strict=True))
         if len(pairs) != width * len(scores.numbers):
             raise ValueError(
-                f"invalid evaluation results: got {len(pairs)} scores for {len(scores.numbers)} micro-batches of "
-                f"{width} metrics"
+                f"invalid evaluation results: got {len(pairs)} scores for {len(scores.numbers)} "
+                f"micro-batches of {width} metrics"
             )
         for position, number in enumerate(scores.numbers):
             row = pairs[position * width : (position + 1) * width]

@@ -1,8 +1,9 @@
 """Flips single bits on request, to test that silent data corruption is detected.
 
-A worker handles ``job.chaos`` events only if the job was submitted with ``--allow-chaos``. Bits in the weights and in
-the optimizer state are flipped by a separate thread, possibly during a forward pass. Bits in an all-reduce result are
-flipped by the training thread, just before it applies the result.
+A worker handles ``job.chaos`` events only if the job was submitted with ``--allow-chaos``. Bits in
+the weights and in the optimizer state are flipped by a separate thread, possibly during a forward
+pass. Bits in an all-reduce result are flipped by the training thread, just before it applies the
+result.
 """
 
 from __future__ import annotations
@@ -22,10 +23,14 @@ from reknit.worker.ring.runtime.buffer_pool import host_buffer
 from .hooks import StepHook
 
 _MAX_DELAY = 0.002
-"""The maximum delay in seconds from the start of a micro-batch to a bit flip, so that it hits the forward pass."""
+"""The maximum delay in seconds from the start of a micro-batch to a bit flip, so that it hits the
+forward pass.
+"""
 _log = log.get("chaos")
 _rng = random.SystemRandom()
-"""A separate random generator, because the global one belongs to the script and is reseeded per micro-batch."""
+"""A separate random generator, because the global one belongs to the script and is reseeded per
+micro-batch.
+"""
 
 
 class FaultInjector(StepHook):
@@ -44,7 +49,10 @@ class FaultInjector(StepHook):
         if request.worker != self._worker:
             return
         if not self._allowed:
-            _log.warning("fault injection rejected: the job was not started with --allow-chaos", fault=request.fault)
+            _log.warning(
+                "fault injection rejected: the job was not started with --allow-chaos",
+                fault=request.fault,
+            )
             return
         if request.at_step < 0 and request.target != "result":
             self._flip(request)
@@ -78,12 +86,16 @@ class FaultInjector(StepHook):
         tensors = list(self._weights() if request.target == "weights" else self._moments())
         sizes = [8 * tensor.untyped_storage().nbytes() for _, tensor in tensors]
         if not sum(sizes):
-            _log.warning("fault injection skipped: the target has no bits to flip", target=request.target)
+            _log.warning(
+                "fault injection skipped: the target has no bits to flip", target=request.target
+            )
             return
         offset = request.bit % sum(sizes) if request.bit >= 0 else _rng.randrange(sum(sizes))
         for (name, tensor), size in zip(tensors, sizes, strict=True):
             if offset < size:
-                flat = torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.detach().untyped_storage())
+                flat = torch.empty(0, dtype=torch.uint8, device="cpu").set_(
+                    tensor.detach().untyped_storage()
+                )
                 self._record(request, name, flip(flat.numpy().data, offset))
                 return
             offset -= size
@@ -97,7 +109,11 @@ class FaultInjector(StepHook):
                 continue
             for number, state in enumerate(list(other.state.values())):
                 for key, value in list(state.items()):
-                    if isinstance(value, torch.Tensor) and value.dim() and value.device.type == "cpu":
+                    if (
+                        isinstance(value, torch.Tensor)
+                        and value.dim()
+                        and value.device.type == "cpu"
+                    ):
                         yield f"{name}.state.{number}.{key}", value
 
     def _record(self, request: ChaosRequested, name: str, bit: int) -> None:
@@ -106,7 +122,10 @@ class FaultInjector(StepHook):
 
 
 def flip(raw: memoryview, bit: int = -1) -> int:
-    """Flip a bit in place and return its index. ``bit`` wraps around at the end, and -1 selects a random bit."""
+    """Flip a bit in place and return its index.
+
+    ``bit`` wraps around at the end, and -1 selects a random bit.
+    """
     flat = raw.cast("B")
     bit = bit % (8 * flat.nbytes) if bit >= 0 else _rng.randrange(8 * flat.nbytes)
     flat[bit // 8] ^= 1 << bit % 8

@@ -24,7 +24,10 @@ _NONFINITE_EVENT_INTERVAL = 1.0
 
 
 class StepHook:
-    """Base class of the observers of the step loop. The training thread calls the methods in this order."""
+    """Base class of the observers of the step loop.
+
+    The training thread calls the methods in this order.
+    """
 
     def before_step(self, step: int, /) -> None:
         """Called before ``ring.steps`` yields a step to the training script."""
@@ -58,7 +61,10 @@ class StepHook:
 
 
 class NonFiniteReporter(StepHook):
-    """Publishes the IDs of samples that caused NaN or Inf. Only the first active worker does so, at a limited rate."""
+    """Publishes the IDs of samples that caused NaN or Inf.
+
+    Only the first active worker does so, at a limited rate.
+    """
 
     def __init__(self, driver: RingDriver) -> None:
         self._driver = driver
@@ -68,13 +74,21 @@ class NonFiniteReporter(StepHook):
     def after_apply(self, committed: Committed, summary: StepSummary) -> None:
         """Publish a ``StepNotFinite`` event if a micro-batch of the step had a NaN or Inf loss or gradient."""
         if not committed.decision.nonfinite:
-            self._published_at, self._unreported_steps = float("-inf"), 0
+            self._published_at = float("-inf")
+            self._unreported_steps = 0
             return
         self._unreported_steps += 1
         now = time.monotonic()
-        if committed.owners[0].worker != self._driver.worker or now - self._published_at < _NONFINITE_EVENT_INTERVAL:
+        if (
+            committed.owners[0].worker != self._driver.worker
+            or now - self._published_at < _NONFINITE_EVENT_INTERVAL
+        ):
             return
-        owners = {slot: owned.worker for owned in committed.owners for slot in range(owned.first, owned.end)}
+        owners = {
+            slot: owned.worker
+            for owned in committed.owners
+            for slot in range(owned.first, owned.end)
+        }
         slots = tuple(
             SlotNotFinite(slot=slot, worker=owners.get(slot, ""), samples=samples)
             for slot, samples in committed.decision.nonfinite
@@ -89,14 +103,17 @@ class NonFiniteReporter(StepHook):
                 steps=self._unreported_steps,
             )
         )
-        self._published_at, self._unreported_steps = now, 0
+        self._published_at = now
+        self._unreported_steps = 0
 
 
 class SampleOrderReporter(StepHook):
     """Records a digest of each epoch's sample order in the sample ledger, if a custom sampler drew the order."""
 
     def __init__(self, driver: RingDriver, batches: Batches, ledger: LedgerQueue) -> None:
-        self._driver, self._batches, self._ledger = driver, batches, ledger
+        self._driver = driver
+        self._batches = batches
+        self._ledger = ledger
         self._reported = (-1, 0)
 
     def before_step(self, step: int) -> None:

@@ -44,11 +44,16 @@ class JobEventListener:
 
     Attributes:
         generation: The generation of the latest running membership.
-        event_log: The latest event log that has listed this worker as a member, and in whose term it commits.
+        event_log: The latest event log that has listed this worker as a member, and in whose term
+            it commits.
     """
 
     def __init__(
-        self, driver: RingDriver, ring_thread: RingThread, checkpointer: Checkpointer, faults: FaultInjector
+        self,
+        driver: RingDriver,
+        ring_thread: RingThread,
+        checkpointer: Checkpointer,
+        faults: FaultInjector,
     ) -> None:
         self.generation = 0
         self.event_log = ""
@@ -68,7 +73,8 @@ class JobEventListener:
 
     def on_event(self, received: Received) -> None:
         """Dispatch an event from the job's event log to the ring protocol, the checkpointer or the fault injector."""
-        event, driver = received.event, self._driver
+        event = received.event
+        driver = self._driver
         match event:
             case WorldChanged(mode="ring"):
                 identity = driver.worker, driver.state.incarnation
@@ -80,11 +86,18 @@ class JobEventListener:
             case WorkerLeaving(unsaved=True):
                 driver.send(ev.PeerLeaving(event.worker, event.incarnation))
             case JobStopRequested():
-                # The request is for this run, because the subscription started when this worker did.
+                # The request is for this run, because the subscription started when this worker
+                # did.
                 driver.send(ev.StopRequested())
-            case WorkerRefused() if (event.worker, event.incarnation) == (driver.worker, driver.state.incarnation):
+            case WorkerRefused() if (event.worker, event.incarnation) == (
+                driver.worker,
+                driver.state.incarnation,
+            ):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
-            case AgentJoined() if event.again and (event.run, event.node) == (driver.context.run, driver.context.node):
+            case AgentJoined() if event.again and (event.run, event.node) == (
+                driver.context.run,
+                driver.context.node,
+            ):
                 driver.sink.register_again(self._caught_up())
             case ChaosRequested():
                 self._faults.on_request(event)
@@ -102,22 +115,43 @@ class JobEventListener:
         state = self._driver.state
         if worker not in self._members or state.step <= 0:
             return None
-        return WorkerCaughtUp(worker=worker, incarnation=state.incarnation, generation=self.generation, step=state.step)
+        return WorkerCaughtUp(
+            worker=worker,
+            incarnation=state.incarnation,
+            generation=self.generation,
+            step=state.step,
+        )
 
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
-        if world.status == "running" and world.run == self._driver.context.run and world.generation >= self.generation:
-            # A replacement has the name of the dead worker, but it must not inherit its role as the main process.
-            worker, incarnation = self._driver.worker, self._driver.state.incarnation
-            members = tuple(m.worker for m in world.members if m.worker != worker or m.incarnation == incarnation)
-            self._members, self.generation = members, world.generation
+        if (
+            world.status == "running"
+            and world.run == self._driver.context.run
+            and world.generation >= self.generation
+        ):
+            # A replacement has the name of the dead worker, but it must not inherit its role as the
+            # main process.
+            worker = self._driver.worker
+            incarnation = self._driver.state.incarnation
+            members = tuple(
+                m.worker
+                for m in world.members
+                if m.worker != worker or m.incarnation == incarnation
+            )
+            self._members = members
+            self.generation = world.generation
         self._ring_thread.on_world(world, trace)
 
     def _on_unverified(self, event: JobUnverified) -> None:
         """Fail this worker if its state includes a step for which a peer has reported different weights."""
         driver = self._driver
-        if event.run == driver.context.run and event.worker != driver.worker and driver.state.step > event.step:
+        if (
+            event.run == driver.context.run
+            and event.worker != driver.worker
+            and driver.state.step > event.step
+        ):
             hint = (
-                "two workers have no majority to decide which is correct, so the run resumes from its latest checkpoint"
+                "two workers have no majority to decide which is correct, so the run resumes "
+                "from its latest checkpoint"
             )
             driver.send(ev.Failed(Diverged(f"{event.worker} reported: {event.reason}", hint=hint)))
 
@@ -151,25 +185,46 @@ class JobClient:
         self._heartbeat_ticks = -1  # The first tick always sends a heartbeat.
 
     def start(self) -> None:
-        """Start the ring thread and register with the job. Without a launcher, form a ring of one worker."""
+        """Start the ring thread and register with the job.
+
+        Without a launcher, form a ring of one worker.
+        """
         context = self.context
         self._ring_thread.start()
         if self.bus is None:
             member = Member(
-                worker=context.worker, incarnation=context.incarnation, node=context.node, pid=os.getpid(), address=""
+                worker=context.worker,
+                incarnation=context.incarnation,
+                node=context.node,
+                pid=os.getpid(),
+                address="",
             )
             reason = "single process without a launcher"
             self._ring_thread.on_world(
-                WorldChanged(generation=1, run=context.run, status="running", members=(member,), reason=reason)
+                WorldChanged(
+                    generation=1,
+                    run=context.run,
+                    status="running",
+                    members=(member,),
+                    reason=reason,
+                )
             )
             return
         self.bus.call(
             lambda bus: bus.follow(
-                self._events.on_event, job=context.job, areas=_SUBSCRIBED_AREAS, from_seq=0, deadline=BROKER_TIMEOUT
+                self._events.on_event,
+                job=context.job,
+                areas=_SUBSCRIBED_AREAS,
+                from_seq=0,
+                deadline=BROKER_TIMEOUT,
             )
         )
         if (servers := self._servers) is not None:
-            self.bus.follow(lambda received: servers.on_event(received.event), job=context.job, areas=("reduction",))
+            self.bus.follow(
+                lambda received: servers.on_event(received.event),
+                job=context.job,
+                areas=("reduction",),
+            )
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
         self.register(-1)
         latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
@@ -196,7 +251,10 @@ class JobClient:
             print_notice(text)
 
     def register(self, last_step: int) -> None:
-        """Register with the job. ``last_step`` is the last step whose result this worker has, or -1."""
+        """Register with the job.
+
+        ``last_step`` is the last step whose result this worker has, or -1.
+        """
         listener = self._ring_thread.listener
         self._registration.send(last_step, listener.address if listener is not None else "")
 
@@ -215,5 +273,8 @@ class JobClient:
 
     def _send_heartbeat(self) -> None:
         self._heartbeat_ticks += 1
-        if self.bus is not None and self._heartbeat_ticks % heartbeats.heartbeat_stride(len(self.members)) == 0:
+        if (
+            self.bus is not None
+            and self._heartbeat_ticks % heartbeats.heartbeat_stride(len(self.members)) == 0
+        ):
             self.bus.send_heartbeat(self.context.job, self._meter.heartbeat())

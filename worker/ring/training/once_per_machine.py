@@ -1,7 +1,8 @@
 """Implements ``Ring.once``, which runs a block of code in one process per machine.
 
-The process holds a file lock while it runs the block, and writes a completion marker to the file afterward. The kernel
-releases the lock when the process exits, so another process can run the block even after a SIGKILL.
+The process holds a file lock while it runs the block, and writes a completion marker to the file
+afterward. The kernel releases the lock when the process exits, so another process can run the block
+even after a SIGKILL.
 """
 
 from __future__ import annotations
@@ -46,12 +47,14 @@ def _open(name: str, run: str) -> Iterator[BufferedRandom]:
     try:
         directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
         own_directory(directory)
-        file = (directory / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]).open(
-            "a+b"
-        )
+        file = (
+            directory
+            / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]
+        ).open("a+b")
     except OSError as error:
         raise UsageError(
-            f"ring.once needs a directory for temporary files: {error}", hint="set TMPDIR to a writable directory"
+            f"ring.once needs a directory for temporary files: {error}",
+            hint="set TMPDIR to a writable directory",
         ) from error
     with file:
         yield file

@@ -45,14 +45,17 @@ _USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --r
 _TERMINATED = 128 + signal.SIGTERM
 
 
-def main(order: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None) -> NoReturn:
+def main(
+    order: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None
+) -> NoReturn:
     """Run the user's script in this newly forked process, and exit with the script's status.
 
     Args:
         order: The script and the context of the run.
         stdout: Pipe to the agent for standard output.
         stderr: Pipe to the agent for standard error.
-        imports: The channel on which the agent learns the script's imports and activates a standby, if it uses them.
+        imports: The channel on which the agent learns the script's imports and activates a standby,
+            if it uses them.
     """
     os.setsid()
     die_with_parent(os.getppid())
@@ -69,7 +72,9 @@ def main(order: WorkerSpec, stdout: Connection, stderr: Connection, imports: soc
     directory = script_runner.script_directory(order.script, module=order.module)
     if imports is not None and order.standby is not None:
         argv = order.script, *order.args
-        activation, _ = stand_by(order.standby, imports, argv=argv, script_directory=directory, until=imports)
+        activation, _ = stand_by(
+            order.standby, imports, argv=argv, script_directory=directory, until=imports
+        )
         os.environ[WORKER] = activation.context
         process_title.set_title(f"reknit worker {name}")
         if activation.low_priority:
@@ -95,10 +100,15 @@ def _set_up_process(order: WorkerSpec, stdout: Connection, stderr: Connection) -
 
 
 def _finish(error: BaseException | None) -> NoReturn:
-    """Report the exception that ended the script, if any, and exit. It is an error if the script never joined."""
+    """Report the exception that ended the script, if any, and exit.
+
+    It is an error if the script never joined.
+    """
     unused = not current_session.has_joined() and not current_session.was_asked_to_leave()
     if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
-        error = UsageError("--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE)
+        error = UsageError(
+            "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
+        )
     elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
         error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
     code = _report_exit(error)
@@ -113,18 +123,24 @@ def _report_exit(error: BaseException | None) -> int:
     if isinstance(error, Interrupted):
         return 0  # The run was stopped, and the script has nothing left to do.
     if isinstance(error, Left) and not current_session.has_trained():
-        return _TERMINATED  # For a worker that never registered, code 0 means that its script ran to the end.
+        # For a worker that never registered, code 0 means that its script ran to the end.
+        return _TERMINATED
     code = script_runner.report(error)
-    # The worker does not publish these errors, so only the exit code can show that the script is not at fault.
+    # The worker does not publish these errors, so only the exit code can show that the script is
+    # not at fault.
     return error.exit_code if isinstance(error, ControlPlaneUnreachable | StaleGeneration) else code
 
 
 def report_failure(error: BaseException) -> None:
-    """Publish ``worker.failed`` through the session's connection, or a new one. This times out after 3 s."""
+    """Publish ``worker.failed`` through the session's connection, or a new one.
+
+    This times out after 3 s.
+    """
     context = from_env(WORKER, WorkerContext)
     session = current_session.current()
     if session is not None:
-        session.report_failure(error)  # This does nothing if the session has already reported the error.
+        # This does nothing if the session has already reported the error.
+        session.report_failure(error)
         _flush(session)
         return
     event = failure(error, worker=context.worker, incarnation=context.incarnation)
@@ -152,7 +168,10 @@ def _use_source_snapshot() -> None:
 
 
 def _try_to_report(error: BaseException) -> None:
-    """Report a failure if possible. The agent publishes the exit status and the last output in any case."""
+    """Report a failure if possible.
+
+    The agent publishes the exit status and the last output in any case.
+    """
     try:
         report_failure(error)
     except Exception as second:  # noqa: BLE001 - It must not hide the script's own error.
@@ -161,9 +180,10 @@ def _try_to_report(error: BaseException) -> None:
 
 def _exit_like_interpreter(code: int) -> NoReturn:
     """Run the interpreter's shutdown steps, which a forked process otherwise skips, and then exit."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The handler would only raise inside an exit function.
-    # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait forever for a pool that
-    # the script has not shut down.
+    # The handler would only raise inside an exit function.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait
+    # forever for a pool that the script has not shut down.
     _run_at_exit(stdlib_internals.shut_down_threads)
     session = current_session.current()
     if session is not None:
@@ -182,13 +202,14 @@ def _exit_like_interpreter(code: int) -> NoReturn:
 def _flush_open_files() -> None:
     """Flush the files that the script has not closed: first text layers, then compression, then buffers.
 
-    The garbage collector finalizes these layers in any order, and loses the data of an outer layer if it closes an
-    inner layer first.
+    The garbage collector finalizes these layers in any order, and loses the data of an outer layer
+    if it closes an inner layer first.
     """
     buffers = (io.BufferedWriter, io.BufferedRandom)
     layers: tuple[list[io.IOBase], ...] = ([], [], [])
     for instance in gc.get_objects():
-        kind = type(instance)  # `isinstance` would query a proxy, which could start to load its target.
+        # `isinstance` would query a proxy, which could start to load its target.
+        kind = type(instance)
         if issubclass(kind, io.TextIOBase):
             layers[0].append(instance)
         elif issubclass(kind, io.BufferedIOBase) and not issubclass(kind, io.BytesIO):
@@ -202,7 +223,10 @@ def _flush_open_files() -> None:
 
 
 def _run_at_exit(call: Callable[[], object]) -> None:
-    """Call a cleanup function at exit. An exception is printed and otherwise ignored, as ``atexit`` does."""
+    """Call a cleanup function at exit.
+
+    An exception is printed and otherwise ignored, as ``atexit`` does.
+    """
     try:
         call()
     except BaseException as error:  # noqa: BLE001

@@ -1,8 +1,9 @@
 """Registers a worker with the job, and reports the run configuration that must match on all workers.
 
-The configuration includes the *numeric contract*: all known settings that affect floating-point results, such as
-library versions and thread counts. Workers with the same settings and deterministic kernels are expected to compute
-bitwise identical gradients, which is verified by redundant computation and by comparing weight digests.
+The configuration includes the *numeric contract*: all known settings that affect floating-point
+results, such as library versions and thread counts. Workers with the same settings and
+deterministic kernels are expected to compute bitwise identical gradients, which is verified by
+redundant computation and by comparing weight digests.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class Registration:
     ) -> None:
         context = driver.context
         self._accumulate = accumulate
-        self._driver, self._tracked, self._batches, self._bus = driver, tracked, batches, bus
+        self._driver = driver
+        self._tracked = tracked
+        self._batches = batches
+        self._bus = bus
         self._code = script_snapshot.save_loaded(Path(context.sources)) if context.sources else {}
         recorder.finish()
         self._content = Content()
@@ -52,7 +56,8 @@ class Registration:
 
     def send(self, last_step: int, address: str) -> None:
         """Register this worker with the job, and report its last completed step and the address for its peers."""
-        context, schedule = self._driver.context, self._batches.schedule
+        context = self._driver.context
+        schedule = self._batches.schedule
         parameters = [parameter for _, parameter in self._tracked.parameters()]
         terms = self._driver.terms = Terms(
             **dataclasses.asdict(schedule),
@@ -102,8 +107,9 @@ _KERNEL_VARIABLES = (
 def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
     """Return whether all processes on the same hardware compute the same gradients for these parameters.
 
-    CPU kernels are deterministic by default. On an accelerator, the script must require deterministic algorithms, and
-    cuDNN must not select kernels by timing them, because each process can select different ones.
+    CPU kernels are deterministic by default. On an accelerator, the script must require
+    deterministic algorithms, and cuDNN must not select kernels by timing them, because each process
+    can select different ones.
     """
     return all(parameter.is_cpu for parameter in parameters) or (
         torch.are_deterministic_algorithms_enabled()
@@ -115,8 +121,9 @@ def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
 def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     """Return the settings of this process that affect floating-point results and are compared between workers.
 
-    The configured number of intra-op threads affects results, but the number of cores does not. The instruction set,
-    the library versions, and the devices and memory formats of the parameters affect them too.
+    The configured number of intra-op threads affects results, but the number of cores does not. The
+    instruction set, the library versions, and the devices and memory formats of the parameters
+    affect them too.
     """
     tensors = list(parameters)
     devices = {tensor.device for tensor in tensors}
@@ -139,7 +146,9 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     }
     if models := set(filter(None, map(_accelerator_model, devices))):
         settings["device_model"] = "+".join(sorted(models))
-    settings |= {f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)}
+    settings |= {
+        f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)
+    }
     if any(device.type == "cuda" for device in devices):
         settings |= _get_cuda_settings()
     return settings
@@ -147,18 +156,29 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
 
 def _deterministic_mode() -> str:
     enabled = torch.are_deterministic_algorithms_enabled()
-    return "warn_only" if enabled and torch.is_deterministic_algorithms_warn_only_enabled() else str(enabled)
+    return (
+        "warn_only"
+        if enabled and torch.is_deterministic_algorithms_warn_only_enabled()
+        else str(enabled)
+    )
 
 
 def _get_interop_threads() -> str:
-    """Return the number of inter-op threads. The default depends on the number of cores, and affects no result."""
+    """Return the number of inter-op threads.
+
+    The default depends on the number of cores, and affects no result.
+    """
     threads = torch.get_num_interop_threads()
     return "cores" if threads in {os.cpu_count(), len(os.sched_getaffinity(0))} else str(threads)
 
 
 def _mkldnn_precision() -> str:
     mkldnn = torch.backends.mkldnn
-    parts = [mkldnn] + [part for name in ("matmul", "conv", "rnn") if (part := getattr(mkldnn, name, None)) is not None]
+    parts = [mkldnn] + [
+        part
+        for name in ("matmul", "conv", "rnn")
+        if (part := getattr(mkldnn, name, None)) is not None
+    ]
     precisions = [str(getattr(part, "fp32_precision", "none")) for part in parts]
     return ",".join(precisions) if set(precisions) != {"none"} else "none"
 
@@ -178,7 +198,10 @@ def _memory_format(tensors: list[torch.Tensor]) -> str:
     strided = [(number, t.stride()) for number, t in enumerate(tensors) if not t.is_contiguous()]
     if not strided:
         return "contiguous"
-    return f"{len(strided)} of {len(tensors)} not contiguous ({hashlib.sha256(repr(strided).encode()).hexdigest()[:8]})"
+    return (
+        f"{len(strided)} of {len(tensors)} not contiguous "
+        f"({hashlib.sha256(repr(strided).encode()).hexdigest()[:8]})"
+    )
 
 
 def _accelerator_model(device: torch.device) -> str:
@@ -191,8 +214,12 @@ def _accelerator_model(device: torch.device) -> str:
 
 
 def _get_cuda_settings() -> dict[str, str]:
-    """Return the settings that affect results with CUDA. ``torch.accelerator`` does not provide them."""
-    cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
+    """Return the settings that affect results with CUDA.
+
+    ``torch.accelerator`` does not provide them.
+    """
+    cudnn = torch.backends.cudnn
+    matmul = torch.backends.cuda.matmul
     sdp = torch.backends.cuda
     kernels = {
         "flash": sdp.flash_sdp_enabled(),

@@ -35,11 +35,13 @@ from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from .restore import Restorer
 
 _MAX_DIVERGENCES = 2
-"""A worker is evicted when its script has updated the weights differently from its peers this many times."""
+"""A worker is evicted when its script has updated the weights differently from its peers this many
+times.
+"""
 _DIVERGENCE_HINT = (
-    "code after the loop over the micro-batches may depend only on values that all workers share (step.loss, "
-    "step.metrics and tracked state), not on untracked variables, the time, a file, ring.id or a local loss; "
-    + UPDATE_HINT
+    "code after the loop over the micro-batches may depend only on values that all workers share "
+    "(step.loss, step.metrics and tracked state), not on untracked variables, the time, a file, "
+    "ring.id or a local loss; " + UPDATE_HINT
 )
 
 
@@ -65,7 +67,8 @@ class StateDigests:
     """Computes the digests of the weights and of the optimizer state, which workers compare to detect divergence."""
 
     def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
-        self._tracked, self._flat = tracked, flat
+        self._tracked = tracked
+        self._flat = flat
         self._version = (0, 0)
         self.weights = WeightsDigest((), (), self._buffers, self._changed_tensors)
         self.weights.renew()
@@ -132,12 +135,16 @@ class Replica:
         self.checkpointer.begin_step(step, self._last_committed() if is_live else None)
         driver.send(ev.StepStarted(step))
         if self._catching_up_since is not None and step >= driver.state.step:
-            seconds, self._catching_up_since = time.monotonic() - self._catching_up_since, None
+            seconds = time.monotonic() - self._catching_up_since
+            self._catching_up_since = None
             driver.sink.post(
                 WorkerCaughtUp(
                     worker=driver.worker,
                     incarnation=driver.state.incarnation,
-                    generation=max(driver.state.generation, driver.state.world.generation if driver.state.world else 0),
+                    generation=max(
+                        driver.state.generation,
+                        driver.state.world.generation if driver.state.world else 0,
+                    ),
                     step=step,
                     seconds=seconds,
                 )
@@ -146,16 +153,22 @@ class Replica:
     def before_micro_batches(self, step: int) -> None:
         """Detect changes that the script made since the previous step, such as modified buffers or replaced layers."""
         if step == self._entered_step:
-            return  # The script iterates over the step again, and an abandoned slot may have changed the buffers.
+            # The script iterates over the step again, and an abandoned slot may have changed the
+            # buffers.
+            return
         self._entered_step = step
         self._flat.commit_buffers()
         self.checkpointer.before_micro_batches(step)
 
     def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
-        """Write an all-reduce result to the gradients and the module buffers. See :meth:`FlatLayout.apply`."""
+        """Write an all-reduce result to the gradients and the module buffers.
+
+        See :meth:`FlatLayout.apply`.
+        """
         self.checkpointer.wait()
         try:
-            # The layout differs if this worker computed no slot since the script changed what is trained.
+            # The layout differs if this worker computed no slot since the script changed what is
+            # trained.
             self._flat.adopt_layout(result.shape)
         except StateError as error:
             self._refuse(f"result of step {step}: {error}", error)
@@ -168,9 +181,12 @@ class Replica:
             used=schedule.used(step),
             rounds=rounds,
         )
-        self.checkpointer.confirm(step, result.commit.decision.weights, result.commit.decision.state)
+        self.checkpointer.confirm(
+            step, result.commit.decision.weights, result.commit.decision.state
+        )
         self.checkpointer.schedule(result.commit)
-        self.position, self.chain = step + 1, result.commit.chain
+        self.position = step + 1
+        self.chain = result.commit.chain
         self._last_applied = result.commit
         return summary
 
@@ -178,12 +194,17 @@ class Replica:
         """Take a checkpoint of the state that was just evaluated for ``--keep-best``."""
         self.checkpointer.record_evaluation(self.position, value)
         last = self._last_committed()
-        if last is not None and self.position < self._driver.state.total:  # The final state is saved in any case.
+        # The final state is saved in any case.
+        if last is not None and self.position < self._driver.state.total:
             self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
 
     def finish(self) -> str | None:
-        """Save the final checkpoint of the run. Return the reason if this worker cannot confirm that it is durable."""
-        self._flat.restore_buffers()  # A slot of a step that was never committed may have changed them.
+        """Save the final checkpoint of the run.
+
+        Return the reason if this worker cannot confirm that it is durable.
+        """
+        # A slot of a step that was never committed may have changed them.
+        self._flat.restore_buffers()
         return self.checkpointer.save_final(self._final_step())
 
     def _final_step(self) -> Committed | None:
@@ -197,7 +218,9 @@ class Replica:
             return None
         # The workers that computed the step were lost before they had saved its result.
         owners = (Range(worker=self._driver.worker, first=0, end=state.config.slots),)
-        return Committed(state.total - 1, state.generation, owners, StepDecision(owners=owners), self.chain, 0)
+        return Committed(
+            state.total - 1, state.generation, owners, StepDecision(owners=owners), self.chain, 0
+        )
 
     def close(self) -> None:
         """Remove the optimizer hook and stop writing checkpoints."""
@@ -207,7 +230,11 @@ class Replica:
     def _last_committed(self) -> Committed | None:
         """Return the step that produced the current state, or None if this worker loaded the state instead."""
         last = self._last_applied
-        return last if last is not None and (last.step + 1, last.chain) == (self.position, self.chain) else None
+        return (
+            last
+            if last is not None and (last.step + 1, last.chain) == (self.position, self.chain)
+            else None
+        )
 
     def restore(self) -> None:
         """Restore the latest checkpoint or snapshot when no running worker has the current training state."""
@@ -219,8 +246,8 @@ class Replica:
         """Load the training state that a peer has sent, and the records of which samples recent steps used.
 
         Raises:
-            RefusedByJob: If the state does not match the tracked objects, or if this worker's weights have
-                repeatedly differed from those of the other workers.
+            RefusedByJob: If the state does not match the tracked objects, or if this worker's
+                weights have repeatedly differed from those of the other workers.
         """
         self.checkpointer.wait()
         layout = Layout.decode(copy.layout)
@@ -230,13 +257,16 @@ class Replica:
             serialization.load(self.tracked, layout, copy.memory)
         except StateError as error:
             self._refuse(
-                f"the run's state before step {copy.step} does not match this worker's objects: {error}", error
+                f"the run's state before step {copy.step} does not match this worker's objects: "
+                f"{error}",
+                error,
             )
         self._flat.commit_buffers()
         self.checkpointer.discard()
         self._ledger.merge(copy.ledger)
         self.start_catching_up()
-        self.position, self.chain = copy.step, copy.chain
+        self.position = copy.step
+        self.chain = copy.chain
         self._driver.send(ev.StateLoaded(copy.step))
         self._load_script_state(copy.script)
 
@@ -247,7 +277,10 @@ class Replica:
         self._flat.commit_buffers()
 
     def start_catching_up(self) -> None:
-        """Record that this worker starts replaying missed steps. It publishes ``worker.caught_up`` when done."""
+        """Record that this worker starts replaying missed steps.
+
+        It publishes ``worker.caught_up`` when done.
+        """
         self._catching_up_since = time.monotonic()
 
     def _load_script_state(self, data: bytes) -> None:
@@ -256,19 +289,28 @@ class Replica:
             self._driver.send(ev.DataExhausted(self.position))
 
     def _report_divergence(self, step: int, layout: Layout) -> None:
-        """Explain how this worker's state differs from the peer's. Warn the first time, and then raise an error."""
+        """Explain how this worker's state differs from the peer's.
+
+        Warn the first time, and then raise an error.
+        """
         self._divergences = self._driver.state.script_mismatches
         found = differences(self.tracked, layout)
-        if step != self.position:  # Counters and schedulers have advanced in the meantime, so they always differ.
+        # Counters and schedulers have advanced in the meantime, so they always differ.
+        if step != self.position:
             later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"
-            found = [f"{difference}{later}" for difference in found if ".param_groups." in difference]
+            found = [
+                f"{difference}{later}" for difference in found if ".param_groups." in difference
+            ]
         self._differences = found[:3] or self._differences
         reason = (
-            f"the script on {self._driver.worker} updated the weights differently than the other workers in step "
-            f"{self.position - 1}" + "".join(f"; {detail}" for detail in self._differences)
+            f"the script on {self._driver.worker} updated the weights differently than the other "
+            f"workers in step {self.position - 1}"
+            + "".join(f"; {detail}" for detail in self._differences)
         )
         if self._divergences < _MAX_DIVERGENCES:
-            print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")
+            print_notice(
+                f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}"
+            )
             return
         reason = f"{reason}, and this has happened before"
         self._driver.publish_refusal(f"{reason} ({_DIVERGENCE_HINT})")
@@ -284,7 +326,10 @@ class Replica:
         self.checkpointer.copy_for_joining_workers(step, self.chain)
 
     def start_digest(self, downloads: Downloads) -> None:
-        """Start to hash the weights on their device. Call :meth:`report_digests` after the downloads."""
+        """Start to hash the weights on their device.
+
+        Call :meth:`report_digests` after the downloads.
+        """
         self._digests.weights.renew()
         self._digests.weights.start(downloads)
 
@@ -300,7 +345,9 @@ class Replica:
         cpu_start = time.thread_time()
         try:
             return self._digests.optimizers.take()
-        except StateError:  # The state is not serializable on any worker, which `SerializabilityCheck` has reported.
+        except StateError:
+            # The state is not serializable on any worker, which `SerializabilityCheck` has
+            # reported.
             return 0
         finally:
             self.checkpointer.stall_seconds += time.thread_time() - cpu_start
@@ -308,9 +355,17 @@ class Replica:
     def find_nan_parameter(self) -> str:
         """Return the name of the first trained parameter that contains NaN, or an empty string.
 
-        Inf, buffers and frozen parameters are not checked, because masks legitimately contain non-finite values.
+        Inf, buffers and frozen parameters are not checked, because masks legitimately contain
+        non-finite values.
         """
-        return next((name for name, parameter in self.tracked.trained() if parameter.detach().isnan().any()), "")
+        return next(
+            (
+                name
+                for name, parameter in self.tracked.trained()
+                if parameter.detach().isnan().any()
+            ),
+            "",
+        )
 
     def final_digest(self) -> int:
         """Return the digest of all tracked objects, without the optimizers if they are not serializable."""

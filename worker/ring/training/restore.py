@@ -1,8 +1,8 @@
 """Restores the training state when no running worker has it.
 
-The sources are, in order of preference: the snapshots of ``restore_order``, the checkpoints, the state from
-``--init-from``, and the initial state created by the script. One worker restores the state, and the other workers copy
-it from that worker.
+The sources are, in order of preference: the snapshots of ``restore_order``, the checkpoints, the
+state from ``--init-from``, and the initial state created by the script. One worker restores the
+state, and the other workers copy it from that worker.
 """
 
 from __future__ import annotations
@@ -15,7 +15,13 @@ from collections.abc import Callable
 from torch.optim.lr_scheduler import LRScheduler
 
 from reknit._utils import log
-from reknit._utils.errors import CheckpointError, ControlPlaneUnreachable, StateError, StoreUnreachable, UsageError
+from reknit._utils.errors import (
+    CheckpointError,
+    ControlPlaneUnreachable,
+    StateError,
+    StoreUnreachable,
+    UsageError,
+)
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import restore
 from reknit.checkpoint.deadline import list_within
@@ -56,7 +62,8 @@ class Restorer:
 
     Attributes:
         script: The serialized ``ScriptState`` that was saved with the restored state.
-        store_error: The latest error of the object store while ``restore`` waits for a checkpoint, and otherwise empty.
+        store_error: The latest error of the object store while ``restore`` waits for a checkpoint,
+            and otherwise empty.
     """
 
     def __init__(
@@ -83,8 +90,8 @@ class Restorer:
     def restorable_step(self) -> int:
         """Return the step of the latest saved state that this worker can restore, or -1 if there is none.
 
-        If the storage is unavailable, the result is at least 0. The run then waits for the storage instead of
-        starting from scratch.
+        If the storage is unavailable, the result is at least 0. The run then waits for the storage
+        instead of starting from scratch.
         """
         try:
             saved = self._latest_checkpoint()
@@ -100,14 +107,18 @@ class Restorer:
         if self._bus is None:
             return None
         last = self._bus.call(lambda bus: bus.last(self._driver.context.job, CheckpointRestored))
-        return last.event if last is not None and isinstance(last.event, CheckpointRestored) else None
+        return (
+            last.event if last is not None and isinstance(last.event, CheckpointRestored) else None
+        )
 
     def _latest_checkpoint(self) -> Manifest | None:
         context = self._driver.context
         if not context.checkpoint_dir:
             return None
         listed = list_within(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
-        lineage = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        lineage = candidates(
+            listed, run=context.run, resume=context.resume, after=context.resume_run
+        )
         return next((item.manifest for item in lineage if item.manifest is not None), None)
 
     def _usable_snapshots(self, saved: Manifest | None) -> list[Part]:
@@ -116,7 +127,8 @@ class Restorer:
             return []
         try:
             last = self._last_restore()
-        except ControlPlaneUnreachable:  # The run may have resumed from another state in the meantime.
+        except ControlPlaneUnreachable:
+            # The run may have resumed from another state in the meantime.
             return []
         run = self._driver.context.run
         return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
@@ -129,15 +141,17 @@ class Restorer:
             ledger: Receives the step records that were saved with a memory snapshot.
 
         Raises:
-            CheckpointError: If all checkpoints are corrupt, or if the latest one has an incompatible sample schedule.
-            StateError: If there is no saved state and this worker no longer has its initial weights, or if there is one
-                and the script is already inside a step.
+            CheckpointError: If all checkpoints are corrupt, or if the latest one has an
+                incompatible sample schedule.
+            StateError: If there is no saved state and this worker no longer has its initial
+                weights, or if there is one and the script is already inside a step.
         """
-        context, driver = self._driver.context, self._driver
+        context = self._driver.context
+        driver = self._driver
         if driver.state.training_step is not None and self.restorable_step() >= 0:
             raise StateError(
-                "no worker has the latest state, and this worker cannot load a saved state in the middle of step "
-                f"{driver.state.training_step}",
+                "no worker has the latest state, and this worker cannot load a saved state in "
+                f"the middle of step {driver.state.training_step}",
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
         found: CheckpointReader | None = None
@@ -145,7 +159,8 @@ class Restorer:
         done = 0 if position > 0 or driver.state.weights_corrupted else self._done
         try:
             saved, store_error = self._latest_checkpoint(), ""
-        except StoreUnreachable as error:  # A memory snapshot is sufficient. Without one, this worker waits below.
+        except StoreUnreachable as error:
+            # A memory snapshot is sufficient. Without one, this worker waits below.
             saved, store_error = None, str(error)
         snapshots = [part for part in self._usable_snapshots(saved) if part.step >= done]
         for part in snapshots:
@@ -160,24 +175,39 @@ class Restorer:
             found = None
         if found is None and (position > 0 or driver.state.weights_corrupted):
             raise StateError(
-                "no worker has the state of the run, and this worker no longer has its initial weights",
-                hint="this worker restarts, and the run starts again at step 0; enable checkpoints to avoid this",
+                "no worker has the state of the run, and this worker no longer has its initial "
+                "weights",
+                hint=(
+                    "this worker restarts, and the run starts again at step 0; enable "
+                    "checkpoints to avoid this"
+                ),
             )
-        step, chain = done, 0
+        step = done
+        chain = 0
         if found is None and context.init_from:
-            message = f"the script resumes from its own state at step {done}, so {context.init_from} is ignored"
+            message = (
+                f"the script resumes from its own state at step {done}, so {context.init_from} is "
+                "ignored"
+            )
             if not done:
                 message = initialize(self._tracked.items, context.init_from, context.init_digest)
                 self._flat.commit_buffers()
             script_misuse.print_notice(message)
         if found is not None:
-            step, chain = self._resume_step(found.manifest), found.manifest.chain
-            serialization.load(self._tracked, found.index.layout, functools.partial(self._read, found))
+            step = self._resume_step(found.manifest)
+            chain = found.manifest.chain
+            serialization.load(
+                self._tracked, found.index.layout, functools.partial(self._read, found)
+            )
             self.script = found.index.script
             self._warn_if_schedule_is_outdated(found.manifest, step)
             self._flat.commit_buffers()
-        # A restart from step 0 is published too, because it voids the steps that earlier generations have committed.
-        restarted = driver.state.world is None or driver.state.generation > driver.state.world.first_generation
+        # A restart from step 0 is published too, because it voids the steps that earlier
+        # generations have committed.
+        restarted = (
+            driver.state.world is None
+            or driver.state.generation > driver.state.world.first_generation
+        )
         announcement = None
         if found is not None or done or restarted:
             announcement = CheckpointRestored(
@@ -188,8 +218,12 @@ class Restorer:
                 generation=driver.state.generation,
                 chain=chain,
                 skipped=skipped,
-                counted=found.manifest.step if found is not None and found.manifest.step != step else -1,
-                verified_steps=found.manifest.verified_steps_for(driver.terms) if found is not None else 0,
+                counted=found.manifest.step
+                if found is not None and found.manifest.step != step
+                else -1,
+                verified_steps=found.manifest.verified_steps_for(driver.terms)
+                if found is not None
+                else 0,
             )
         driver.send(ev.StateRestored(step, chain, announcement=announcement))
         return step, chain
@@ -208,7 +242,9 @@ class Restorer:
                 time.sleep(_RETRY_PAUSE)
                 self.store_error = ""
 
-    def _wait_for_checkpoint(self, earlier_error: str) -> tuple[CheckpointReader | None, tuple[str, ...]]:
+    def _wait_for_checkpoint(
+        self, earlier_error: str
+    ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
 
         ``earlier_error`` is reported at once, because the first attempt can take minutes to fail.
@@ -233,25 +269,34 @@ class Restorer:
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
         """Warn if learning rate schedulers were restored from a run with a different length or batch size."""
-        names = [name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)]
-        saved_total = self._schedule.steps if manifest.terms is None else schedule_of(manifest.terms).steps
+        names = [
+            name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)
+        ]
+        saved_total = (
+            self._schedule.steps if manifest.terms is None else schedule_of(manifest.terms).steps
+        )
         if names and (manifest.step, saved_total) != (step, self._schedule.steps):
             script_misuse.warn_once(
                 "outdated schedule",
-                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and this run resumes at "
-                f"step {step} of {self._schedule.steps}. load_state_dict() restored the saved position and settings "
-                f"(such as T_max or total_steps) of {', '.join(names)}, so the schedule does not adapt to this run. "
-                "To use another schedule, compute the learning rate from step.index, or start a new run with "
+                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and "
+                f"this run resumes at step {step} of {self._schedule.steps}. load_state_dict() "
+                "restored the saved position and settings (such as T_max or total_steps) of "
+                f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
+                "schedule, compute the learning rate from step.index, or start a new run with "
                 "--init-from",
             )
 
-    def _restore_snapshot(self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]) -> tuple[int, int]:
+    def _restore_snapshot(
+        self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
+    ) -> tuple[int, int]:
         """Load the memory snapshot, or raise a ``LookupError`` that explains why it is unusable."""
-        context, driver = self._driver.context, self._driver
+        context = self._driver.context
+        driver = self._driver
         snapshot, records = self._memory_snapshots.load(part)
         self.script = snapshot.script
         self._flat.commit_buffers()
-        ledger.merge(records)  # The previous workers may have died before they published these records.
+        # The previous workers may have died before they published these records.
+        ledger.merge(records)
         announcement = CheckpointRestored(
             run=context.run,
             checkpoint="",
@@ -262,39 +307,50 @@ class Restorer:
             skipped=skipped,
             memory=True,
         )
-        driver.send(ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement))
+        driver.send(
+            ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
+        )
         return snapshot.step, snapshot.chain
 
     def _resume_step(self, manifest: Manifest) -> int:
         """Return the step of this run's schedule at which training resumes from a checkpoint."""
-        terms, schedule = manifest.terms, self._schedule
+        terms = manifest.terms
+        schedule = self._schedule
         try:
-            # A checkpoint has no run configuration if the event log was lost. Only its seed is known then.
-            earlier = schedule_of(terms) if terms is not None else dataclasses.replace(schedule, seed=manifest.seed)
+            # A checkpoint has no run configuration if the event log was lost. Only its seed is
+            # known then.
+            earlier = (
+                schedule_of(terms)
+                if terms is not None
+                else dataclasses.replace(schedule, seed=manifest.seed)
+            )
             step = schedule.after(earlier, manifest.step)
         except UsageError as error:
             raise CheckpointError(
-                f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): {error}",
+                f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): "
+                f"{error}",
                 hint=error.hint,
             ) from error
-        if terms is not None and terms.block_size != (block_size := self._driver.state.config.block_size):
+        if terms is not None and terms.block_size != (
+            block_size := self._driver.state.config.block_size
+        ):
             script_misuse.warn_once(
                 "block size",
-                f"warning: the checkpoint was trained with a block size of {terms.block_size}, and this run uses "
-                f"{block_size}, so later steps are rounded differently. To continue with bitwise identical results, "
-                f"pass --block-size {terms.block_size}",
+                f"warning: the checkpoint was trained with a block size of {terms.block_size}, "
+                f"and this run uses {block_size}, so later steps are rounded differently. To "
+                f"continue with bitwise identical results, pass --block-size {terms.block_size}",
             )
         if terms is not None and terms.gradient_dtype != self._driver.context.gradient_dtype:
             script_misuse.warn_once(
                 "gradient dtype",
-                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and this run uses "
-                f"{self._driver.context.gradient_dtype}. To continue with bitwise identical results, pass "
-                f"--gradient-dtype {terms.gradient_dtype}",
+                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and "
+                f"this run uses {self._driver.context.gradient_dtype}. To continue with bitwise "
+                f"identical results, pass --gradient-dtype {terms.gradient_dtype}",
             )
         if step > schedule.steps:
             raise CheckpointError(
-                f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has only "
-                f"{schedule.steps} steps in {schedule.epochs} epochs",
+                f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has "
+                f"only {schedule.steps} steps in {schedule.epochs} epochs",
                 hint="pass the total number of epochs to ring.steps, including the completed ones",
             )
         return step
@@ -305,13 +361,17 @@ def wait_for_latest_state(
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
     """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
 
-    An exception would reach the script and count as its failure, which can fail the run. ``on_error`` receives the
-    message of each error.
+    An exception would reach the script and count as its failure, which can fail the run.
+    ``on_error`` receives the message of each error.
     """
     while True:
         try:
             return restore.latest_state(directory, job, run=run, resume=resume, after=after)
         except StoreUnreachable as error:
-            _log.warning("failed to restore the latest checkpoint; retrying", error=str(error), hint=error.hint)
+            _log.warning(
+                "failed to restore the latest checkpoint; retrying",
+                error=str(error),
+                hint=error.hint,
+            )
             on_error(str(error))
         time.sleep(_RETRY_PAUSE)

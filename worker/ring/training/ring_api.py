@@ -32,7 +32,10 @@ from .step_api import Step
 
 
 class Ring:
-    """A worker's handle on an elastic training run. Create it with :func:`join`, and use it as a context manager."""
+    """A worker's handle on an elastic training run.
+
+    Create it with :func:`join`, and use it as a context manager.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -43,7 +46,10 @@ class Ring:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         """Leave the ring: gracefully after a normal exit, and immediately after an exception, which propagates."""
         if os.getpid() != self._pid:
@@ -51,7 +57,8 @@ class Ring:
         graceful = error is None or isinstance(error, Interrupted)
         graceful = graceful or (isinstance(error, SystemExit) and error.code in {None, 0})
         if error is not None and is_script_error(error):
-            # Report the error before the connections close, so that the other workers learn the cause.
+            # Report the error before the connections close, so that the other workers learn the
+            # cause.
             self._session.report_failure(error)
         try:
             if graceful:
@@ -62,22 +69,28 @@ class Ring:
         finally:
             self._session.close(failed=not graceful)
 
-    def merge(self, name: str, how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]) -> None:
+    def merge(
+        self,
+        name: str,
+        how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor],
+    ) -> None:
         """Declare how to combine the values that a step's micro-batches leave in a module buffer.
 
-        Each micro-batch starts from the value that the buffer had before the step. A buffer of a custom module that has
-        several elements and changes in the forward pass must be declared. See docs/how-to/ring-recipes.md.
+        Each micro-batch starts from the value that the buffer had before the step. A buffer of a
+        custom module that has several elements and changes in the forward pass must be declared.
+        See docs/how-to/ring-recipes.md.
 
         Args:
-            name: The buffer's name, starting with the name of its module in the ``State``, such as ``model.bank.seen``.
-                Shell patterns such as ``*.seen`` are allowed.
-            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of the increments),
-                ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The function receives the value before the
-                step and the list of the micro-batches' values in slot order, and returns a tensor of the buffer's
-                shape.
+            name: The buffer's name, starting with the name of its module in the ``State``, such as
+                ``model.bank.seen``. Shell patterns such as ``*.seen`` are allowed.
+            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of
+                the increments), ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The
+                function receives the value before the step and the list of the micro-batches'
+                values in slot order, and returns a tensor of the buffer's shape.
 
         Raises:
-            UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already called.
+            UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already
+                called.
 
         Example::
 
@@ -102,33 +115,40 @@ class Ring:
     ) -> Iterator[Step]:
         """Start training, and return an iterator over the steps of the run.
 
-        The global batch of a step consists of ``slots`` micro-batches, for any number of workers. A worker that joins
-        or resumes a run receives the tracked state, and its iterator starts at the run's current step.
+        The global batch of a step consists of ``slots`` micro-batches, for any number of workers. A
+        worker that joins or resumes a run receives the tracked state, and its iterator starts at
+        the run's current step.
 
         Args:
-            dataset: A map-style dataset, an iterable dataset, or a ``DataLoader``, whose sampler, batch size and worker
-                processes are used. It must be equal on all workers. With None, each slot yields a seed and generators,
-                from which the script creates its own batch.
+            dataset: A map-style dataset, an iterable dataset, or a ``DataLoader``, whose sampler,
+                batch size and worker processes are used. It must be equal on all workers. With
+                None, each slot yields a seed and generators, from which the script creates its own
+                batch.
             micro_batch: The number of samples per slot. Omit it for a ``DataLoader``.
             slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
-            block_size: The number of consecutive micro-batches whose gradients are added first. A worker needs one
-                gradient buffer per block, so ``slots`` divided by the usual number of workers uses the least memory.
-                The value affects rounding. ``reknit run --block-size`` overrides it.
-            epochs: The number of passes over the dataset. The last step of an epoch can be smaller than the others.
+            block_size: The number of consecutive micro-batches whose gradients are added first. A
+                worker needs one gradient buffer per block, so ``slots`` divided by the usual number
+                of workers uses the least memory. The value affects rounding.
+                ``reknit run --block-size`` overrides it.
+            epochs: The number of passes over the dataset. The last step of an epoch can be smaller
+                than the others.
             seed: The seed of the sample order and of each slot's random numbers.
-            collate: Converts a list of samples to a batch. It defaults to torch's ``default_collate``.
+            collate: Converts a list of samples to a batch. It defaults to torch's
+                ``default_collate``.
             steps: The length of the whole run in steps, instead of ``epochs``.
-            done: The number of completed steps in a state that the script has loaded itself. A later checkpoint or the
-                state of a running job takes precedence.
-            accumulate: The number of rounds of ``slots`` micro-batches per optimizer step. Pass a number, a schedule
-                such as ``{0: 1, 1000: 4}`` (four rounds from round 1000 on), or a :class:`GradientNoise`.
-            lr_rule: Multiplies the learning rate by the number of rounds (``"linear"``) or by its square root
-                (``"sqrt"``).
+            done: The number of completed steps in a state that the script has loaded itself. A
+                later checkpoint or the state of a running job takes precedence.
+            accumulate: The number of rounds of ``slots`` micro-batches per optimizer step. Pass a
+                number, a schedule such as ``{0: 1, 1000: 4}`` (four rounds from round 1000 on), or
+                a :class:`GradientNoise`.
+            lr_rule: Multiplies the learning rate by the number of rounds (``"linear"``) or by its
+                square root (``"sqrt"``).
 
         Raises:
-            UsageError: If an argument is invalid, the dataset is empty, the ``State`` has no module, or this is a
-                second call.
-            RefusedByJob: During the iteration, if this worker's configuration or state differs from the job's.
+            UsageError: If an argument is invalid, the dataset is empty, the ``State`` has no
+                module, or this is a second call.
+            RefusedByJob: During the iteration, if this worker's configuration or state differs from
+                the job's.
 
         Example::
 
@@ -140,7 +160,13 @@ class Ring:
         slots = self._session.slots or slots
         return self._session.run(
             batches_of(
-                dataset, micro_batch=micro_batch, slots=slots, epochs=epochs, seed=seed, collate=collate, steps=steps
+                dataset,
+                micro_batch=micro_batch,
+                slots=slots,
+                epochs=epochs,
+                seed=seed,
+                collate=collate,
+                steps=steps,
             ),
             done=done,
             block_size=self._session.context.block_size or block_size,
@@ -162,7 +188,8 @@ class Ring:
         Args:
             max_norm: The maximum total norm.
             norm_type: The order of the norm: any positive number, or infinity.
-            parameters: The parameters whose gradients to clip. It defaults to all trained parameters.
+            parameters: The parameters whose gradients to clip. It defaults to all trained
+                parameters.
             error_if_nonfinite: Whether to raise an error if the total norm is NaN or Inf.
 
         Returns:
@@ -180,10 +207,13 @@ class Ring:
         loop = self._session.loop
         if loop is None:
             raise UsageError(
-                "there is no gradient to clip", hint="call ring.clip_grad_norm_ in the loop over the steps"
+                "there is no gradient to clip",
+                hint="call ring.clip_grad_norm_ in the loop over the steps",
             )
         trained = loop.parameters_with_gradients(None if parameters is None else list(parameters))
-        norm = torch.nn.utils.get_total_norm([p.grad for p in trained if p.grad is not None], norm_type)
+        norm = torch.nn.utils.get_total_norm(
+            [p.grad for p in trained if p.grad is not None], norm_type
+        )
         if error_if_nonfinite and not norm.isfinite():
             raise NotFinite(
                 f"cannot clip the gradients: their norm of order {norm_type:g} is {norm}",
@@ -201,18 +231,23 @@ class Ring:
         name: str = "",
         collate: Collate | None = None,
     ) -> dict[str, float]:
-        """Evaluate a dataset on all workers together. The result is bitwise identical for any number of workers.
+        """Evaluate a dataset on all workers together.
 
-        Every worker must call this at the same point, between two steps or after the last one. The workers share the
-        micro-batches, and take over those of a worker that fails. The buffers of tracked modules and the global random
-        generators are restored afterwards. Call ``model.eval()`` and ``model.train()`` yourself.
+        The result is bitwise identical for any number of workers.
+
+        Every worker must call this at the same point, between two steps or after the last one. The
+        workers share the micro-batches, and take over those of a worker that fails. The buffers of
+        tracked modules and the global random generators are restored afterwards. Call
+        ``model.eval()`` and ``model.train()`` yourself.
 
         Args:
-            dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all workers.
-            measure: Returns the metrics of a batch by name. Each is either the mean over the batch, as a number or a
-                tensor with one element, or a ``(sum, count)`` pair. It runs under ``torch.no_grad()``, with a seed that
-                is specific to the micro-batch.
-            micro_batch: The number of samples per micro-batch. It defaults to the batch size of a ``DataLoader``.
+            dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all
+                workers.
+            measure: Returns the metrics of a batch by name. Each is either the mean over the batch,
+                as a number or a tensor with one element, or a ``(sum, count)`` pair. It runs under
+                ``torch.no_grad()``, with a seed that is specific to the micro-batch.
+            micro_batch: The number of samples per micro-batch. It defaults to the batch size of a
+                ``DataLoader``.
             name: Identifies the evaluation in events and in ``--keep-best``.
             collate: Converts a list of samples to a batch.
 
@@ -220,8 +255,8 @@ class Ring:
             The mean of each metric, over the micro-batches that returned it.
 
         Raises:
-            UsageError: If called before the first step or inside the micro-batch loop, if an argument is invalid, or if
-                a metric is not a number.
+            UsageError: If called before the first step or inside the micro-batch loop, if an
+                argument is invalid, or if a metric is not a number.
 
         Example::
 
@@ -235,15 +270,20 @@ class Ring:
         evaluator = self._session.evaluator
         self._session.finish_if_loop_was_left()
         if evaluator is None:
-            raise UsageError("ring.evaluate was called before ring.steps", hint="call it in the loop over the steps")
+            raise UsageError(
+                "ring.evaluate was called before ring.steps",
+                hint="call it in the loop over the steps",
+            )
         dataset, size, collate = resolve_eval_inputs(dataset, micro_batch, collate)
         return evaluator.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
 
     def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
-        """Write a file atomically with :func:`torch.save` on the main process. Other workers do nothing.
+        """Write a file atomically with :func:`torch.save` on the main process.
 
-        If the process dies while it writes, the previous file remains, and no other worker repeats the write. Use
-        checkpoints for state that must survive failures.
+        Other workers do nothing.
+
+        If the process dies while it writes, the previous file remains, and no other worker repeats
+        the write. Use checkpoints for state that must survive failures.
 
         Args:
             value: The object to save.
@@ -273,8 +313,8 @@ class Ring:
     def once(self, name: str) -> AbstractContextManager[bool]:
         """Run a block on one worker per machine while the others wait, for example to download a dataset.
 
-        If that worker raises or dies inside the block, the next worker runs it. Once the block has completed, all
-        workers of this run on the machine skip it, including those that start later.
+        If that worker raises or dies inside the block, the next worker runs it. Once the block has
+        completed, all workers of this run on the machine skip it, including those that start later.
 
         Args:
             name: Distinguishes several such blocks.
@@ -302,7 +342,9 @@ class Ring:
 
     @property
     def run(self) -> str:
-        """The name of the run, which is derived from its start time. Use it to name directories and loggers.
+        """The name of the run, which is derived from its start time.
+
+        Use it to name directories and loggers.
 
         It is available before the first step, and it is the same on all workers and after a resume.
         """
@@ -317,8 +359,8 @@ class Ring:
     def device(self) -> torch.device:
         """The device that this worker should train on, or the CPU if there is no accelerator.
 
-        Each worker of a node gets a different device, as long as there are enough. Without a launcher, it is the first
-        device.
+        Each worker of a node gets a different device, as long as there are enough. Without a
+        launcher, it is the first device.
 
         Example::
 
@@ -327,7 +369,9 @@ class Ring:
         accelerator = torch.accelerator.current_accelerator(check_available=True)
         if accelerator is None:
             return torch.device("cpu")
-        return torch.device(accelerator.type, self._session.context.device % torch.accelerator.device_count())
+        return torch.device(
+            accelerator.type, self._session.context.device % torch.accelerator.device_count()
+        )
 
     @property
     def size(self) -> int:
@@ -339,14 +383,19 @@ class Ring:
         if not self._session.members:
             raise UsageError(
                 "ring.size is not available before the first training step",
-                hint="the global batch size is slots × micro_batch for any number of workers, so do not scale the "
-                "learning rate by ring.size",
+                hint=(
+                    "the global batch size is slots × micro_batch for any number of workers, so "
+                    "do not scale the learning rate by ring.size"
+                ),
             )
         return len(self._session.members)
 
     @property
     def generation(self) -> int:
-        """The number of the current membership, which grows with each change. It is 0 before the first step."""
+        """The number of the current membership, which grows with each change.
+
+        It is 0 before the first step.
+        """
         loop = self._session.loop
         return loop.driver.state.generation if loop is not None else 0
 
@@ -354,8 +403,8 @@ class Ring:
     def is_main_process(self) -> bool:
         """Whether this worker is the main process, which should write logs and files, like ``rank == 0`` in DDP.
 
-        It is true on exactly one worker at a time. The main process can change when the membership changes, so do not
-        cache this value. After training it reflects the final membership.
+        It is true on exactly one worker at a time. The main process can change when the membership
+        changes, so do not cache this value. After training it reflects the final membership.
 
         Raises:
             UsageError: If accessed before the first step, when no main process has been chosen.
@@ -363,8 +412,11 @@ class Ring:
         if not self._session.members:
             raise UsageError(
                 "ring.is_main_process is not available before the first training step",
-                hint="load weights on every worker and create directories with exist_ok=True; to prepare something on "
-                "one worker while the rest wait, use `with ring.once(name) as mine:`",
+                hint=(
+                    "load weights on every worker and create directories with exist_ok=True; to "
+                    "prepare something on one worker while the rest wait, use `with "
+                    "ring.once(name) as mine:`"
+                ),
             )
         self._session.finish_if_loop_was_left()
         return self._session.main_worker == self.id
@@ -380,9 +432,9 @@ def join(state: State | None = None) -> Ring:
     """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
 
     Args:
-        state: The training state. The gradients of all its module parameters that require one are reduced. Objects
-            that are created after joining can be assigned to it until :meth:`Ring.steps` is called. A script that does
-            not train may omit it.
+        state: The training state. The gradients of all its module parameters that require one are
+            reduced. Objects that are created after joining can be assigned to it until
+            :meth:`Ring.steps` is called. A script that does not train may omit it.
 
     Raises:
         StateError: If this process has already joined.
@@ -400,14 +452,17 @@ def join(state: State | None = None) -> Ring:
                     step.backward(F.cross_entropy(model(x), y))
                 optimizer.step()
     """
-    if stdlib_internals.is_importing_parents_script():  # The child would register under the name of its parent.
+    # The child would register under the name of its parent.
+    if stdlib_internals.is_importing_parents_script():
         raise UsageError(
-            "a child process, such as a DataLoader worker, called reknit.join() while it imported the script",
+            "a child process, such as a DataLoader worker, called reknit.join() while it "
+            "imported the script",
             hint='put the training code under `if __name__ == "__main__":`',
         )
     if isinstance(current_session.current(), Session):
         raise StateError(
-            "this process has already called reknit.join()", hint="call reknit.join() only once in a process"
+            "this process has already called reknit.join()",
+            hint="call reknit.join() only once in a process",
         )
     current_session.require_ring_mode("reknit.join()")
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None

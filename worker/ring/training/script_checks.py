@@ -1,8 +1,8 @@
 """Detects mistakes in a training loop that raise no error but produce wrong weights.
 
-Examples are a gradient that no optimizer uses before the next step overwrites it, a gradient that only this worker has,
-and a loss that does not depend on any tracked parameter. Most of these mistakes are errors in the first steps of a run
-and warnings later (see ``script_misuse``).
+Examples are a gradient that no optimizer uses before the next step overwrites it, a gradient that
+only this worker has, and a loss that does not depend on any tracked parameter. Most of these
+mistakes are errors in the first steps of a run and warnings later (see ``script_misuse``).
 """
 
 from __future__ import annotations
@@ -36,18 +36,23 @@ class ScriptChecks(StepHook):
     def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
         self._tracked = tracked
         self._flat = flat
-        self._optimizers = {n: x for n, x in tracked.others.items() if isinstance(x, torch.optim.Optimizer)}
+        self._optimizers = {
+            n: x for n, x in tracked.others.items() if isinstance(x, torch.optim.Optimizer)
+        }
         self._hooks = [
-            optimizer.register_step_post_hook(self._after_optimizer_step) for optimizer in self._optimizers.values()
+            optimizer.register_step_post_hook(self._after_optimizer_step)
+            for optimizer in self._optimizers.values()
         ]
         self._hooks += [
-            optimizer.register_step_pre_hook(self._before_optimizer_step) for optimizer in self._optimizers.values()
+            optimizer.register_step_pre_hook(self._before_optimizer_step)
+            for optimizer in self._optimizers.values()
         ]
         self._applied_step = self._entered_step = -1
         self._stepped_optimizers: set[int] = set()
         # By optimizer ID: the first step whose gradient was neither used nor cleared by the script.
         self._unused_since: dict[int, int] = {}
-        # By optimizer ID: that step, and the later step in which the optimizer stepped without that gradient.
+        # By optimizer ID: that step, and the later step in which the optimizer stepped without that
+        # gradient.
         self._stepped_without: dict[int, tuple[int, int]] = {}
         self._clears_gradients: set[int] = set()
         self._optimizer_stepped = self._optimizer_ever_stepped = False
@@ -57,7 +62,8 @@ class ScriptChecks(StepHook):
         self._probes: list[bytes] = []
         self._versions: list[int] = []
         self._versions_after_backward: list[int] = []
-        self._untracked: dict[int, tuple[str, torch.Tensor]] = {}  # By ID: the description and the parameter.
+        # By ID: the description and the parameter.
+        self._untracked: dict[int, tuple[str, torch.Tensor]] = {}
         self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
         self._untracked_gradients: list[tuple[int, int]] = []
         for name, optimizer in self._optimizers.items():
@@ -76,7 +82,10 @@ class ScriptChecks(StepHook):
         known = {id(parameter) for _, parameter in self._tracked.parameters()}
         for number, parameter in enumerate(_parameters(optimizer)):
             if id(parameter) not in known:
-                self._untracked[id(parameter)] = f"parameter {number} of the {type(optimizer).__name__}", parameter
+                self._untracked[id(parameter)] = (
+                    f"parameter {number} of the {type(optimizer).__name__}",
+                    parameter,
+                )
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._optimizer_stepped = self._optimizer_ever_stepped = True
@@ -96,23 +105,32 @@ class ScriptChecks(StepHook):
     def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
         """Reject a script that skips optimizer steps and expects the gradients to accumulate in the meantime.
 
-        A script that clears the gradients after the optimizer's step assumes that they are kept until then.
+        A script that clears the gradients after the optimizer's step assumes that they are kept
+        until then.
         """
-        if id(optimizer) not in self._clears_gradients or id(optimizer) not in self._stepped_without:
+        if (
+            id(optimizer) not in self._clears_gradients
+            or id(optimizer) not in self._stepped_without
+        ):
             return
         since, at = self._stepped_without.pop(id(optimizer))
         name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
         script_misuse.refuse(
             at,
             f"lost gradient of {name}",
-            f"{name} did not step in step {since}, and that gradient is not included in step {at}: ring mode does "
-            "not accumulate gradients across steps",
-            hint=f"call {name}.step() in every step, or call {name}.zero_grad() to discard the gradient",
+            f"{name} did not step in step {since}, and that gradient is not included in step "
+            f"{at}: ring mode does not accumulate gradients across steps",
+            hint=(
+                f"call {name}.step() in every step, or call {name}.zero_grad() to discard the "
+                "gradient"
+            ),
         )
 
     def before_micro_batches(self, step: int) -> None:
         """Record which optimizers have not used their gradients, which this step is about to overwrite."""
-        self._untracked_gradients = self._untracked_gradient_versions() if step < script_misuse.EARLY else []
+        self._untracked_gradients = (
+            self._untracked_gradient_versions() if step < script_misuse.EARLY else []
+        )
         if step == self._entered_step or self._applied_step < 0 or len(self._optimizers) < 2:
             return
         self._entered_step = step
@@ -122,7 +140,9 @@ class ScriptChecks(StepHook):
             return  # `after_step` has checked this case.
         used = {id(p) for optimizer in stepped for p in _parameters(optimizer)}
         for optimizer in idle:
-            gradient = _first_nonzero_gradient(p for p in _parameters(optimizer) if id(p) not in used)
+            gradient = _first_nonzero_gradient(
+                p for p in _parameters(optimizer) if id(p) not in used
+            )
             if gradient is None:
                 self._unused_since.pop(id(optimizer), None)
             elif bool(torch.isfinite(gradient).all()):
@@ -137,14 +157,16 @@ class ScriptChecks(StepHook):
 
     def _check_untracked(self, step: int) -> None:
         """Reject the script if the micro-batches left a gradient in an untracked parameter."""
-        before, self._untracked_gradients = self._untracked_gradients, []
+        before = self._untracked_gradients
+        self._untracked_gradients = []
         now = self._untracked_gradient_versions() if before else []
         for (name, parameter), old, new in zip(self._untracked.values(), before, now, strict=False):
             if old != new and _first_nonzero_gradient([parameter]) is not None:
                 script_misuse.refuse(
                     step,
                     f"untracked {name}",
-                    f"{name} is trained but belongs to no tracked module, so each worker would train a separate copy",
+                    f"{name} is trained but belongs to no tracked module, so each worker would "
+                    "train a separate copy",
                     hint="track the module that contains it, and its optimizer",
                 )
 
@@ -158,30 +180,41 @@ class ScriptChecks(StepHook):
         if step >= script_misuse.EARLY:
             return
         self._versions_after_backward = self._grad_versions()
-        if scaler is not None and scaler.is_enabled() and not is_tracked(scaler, self._tracked.others.values()):
+        if (
+            scaler is not None
+            and scaler.is_enabled()
+            and not is_tracked(scaler, self._tracked.others.values())
+        ):
             raise UsageError(
-                "the GradScaler is not tracked, so joining workers and resumed runs would start with a different scale",
+                "the GradScaler is not tracked, so joining workers and resumed runs would start "
+                "with a different scale",
                 hint="track it together with the model and the optimizer",
             )
 
     def after_slot(self) -> None:
         """Reject changes to parameters, and warn about changes to gradients, inside the micro-batch loop."""
-        before, self._probes = self._probes, []
-        for (name, _), old, now in zip(self._named_parameters, before, self._probe() if before else (), strict=False):
+        before = self._probes
+        self._probes = []
+        for (name, _), old, now in zip(
+            self._named_parameters, before, self._probe() if before else (), strict=False
+        ):
             if old != now:
                 raise UsageError(
                     f"parameters were changed inside the loop over the micro-batches: {name}",
-                    hint="call optimizer.step() and update moving averages after that loop, once per step; the number "
-                    "of its iterations depends on the number of workers",
+                    hint=(
+                        "call optimizer.step() and update moving averages after that loop, once "
+                        "per step; the number of its iterations depends on the number of workers"
+                    ),
                 )
-        versions, self._versions_after_backward = self._versions_after_backward, []
+        versions = self._versions_after_backward
+        self._versions_after_backward = []
         pairs = zip(versions, self._grad_versions() if versions else (), strict=False)
         if any(old != now and -1 not in (old, now) for old, now in pairs):
             script_misuse.warn_once(
                 "changed gradients",
-                "the script modifies gradients inside the loop over the micro-batches, for example by clipping. "
-                "That affects each micro-batch separately. To modify the step's gradient, do so after the loop, "
-                "for example with ring.clip_grad_norm_",
+                "the script modifies gradients inside the loop over the micro-batches, for "
+                "example by clipping. That affects each micro-batch separately. To modify the "
+                "step's gradient, do so after the loop, for example with ring.clip_grad_norm_",
             )
 
     def _probe(self) -> list[bytes]:
@@ -199,18 +232,28 @@ class ScriptChecks(StepHook):
         self._applied_step = step
         self._stepped_optimizers.clear()
         self._nonfinite = bool(complete_step.nonfinite)
-        self._no_contribution = not summary.weight and not complete_step.metrics  # A script can also train on metrics.
+        # A script can also train on metrics.
+        self._no_contribution = not summary.weight and not complete_step.metrics
         early = step < script_misuse.EARLY
         self._versions = (
-            [torch_internals.tensor_version(p) for p in self._flat.parameters] if early or self._no_contribution else []
+            [torch_internals.tensor_version(p) for p in self._flat.parameters]
+            if early or self._no_contribution
+            else []
         )
-        if early and summary.loss is not None and all(p.grad is None for p in self._flat.parameters):
+        if (
+            early
+            and summary.loss is not None
+            and all(p.grad is None for p in self._flat.parameters)
+        ):
             script_misuse.refuse(
                 step,
                 "no gradient",
                 f"no tracked parameter received a gradient in step {step}",
-                hint="track the model that computes the loss, and call neither optimizer.zero_grad() nor "
-                "optimizer.step() between step.backward(loss) and the end of the loop over the micro-batches",
+                hint=(
+                    "track the model that computes the loss, and call neither "
+                    "optimizer.zero_grad() nor optimizer.step() between step.backward(loss) and "
+                    "the end of the loop over the micro-batches"
+                ),
             )
 
     def after_step(self, step: int) -> None:
@@ -223,8 +266,8 @@ class ScriptChecks(StepHook):
                 script_misuse.refuse(
                     step,
                     "gradients of its own",
-                    f"the weights changed after step {step}, although no micro-batch produced a gradient, so the "
-                    "other workers cannot apply the same update",
+                    f"the weights changed after step {step}, although no micro-batch produced a "
+                    "gradient, so the other workers cannot apply the same update",
                     hint="call step.backward(loss) or set p.grad inside `for batch in step:`",
                 )
             return
@@ -237,36 +280,56 @@ class ScriptChecks(StepHook):
         ):
             return
         gradients = [p.grad for p in self._flat.parameters if p.grad is not None]
-        if any(bool(g.any()) for g in gradients) and all(bool(torch.isfinite(g).all()) for g in gradients):
+        if any(bool(g.any()) for g in gradients) and all(
+            bool(torch.isfinite(g).all()) for g in gradients
+        ):
             script_misuse.refuse(
                 step,
                 "unused gradient",
-                f"no optimizer used the gradient of step {step}, and the next step replaces it: ring mode does "
-                "not accumulate gradients across steps",
-                hint="to accumulate gradients, use ring.steps(accumulate=…); to discard a gradient, call "
-                "optimizer.zero_grad()",
+                f"no optimizer used the gradient of step {step}, and the next step replaces it: "
+                "ring mode does not accumulate gradients across steps",
+                hint=(
+                    "to accumulate gradients, use ring.steps(accumulate=…); to discard a "
+                    "gradient, call optimizer.zero_grad()"
+                ),
             )
 
 
-def _warn_about_untracked_scheduler(name: str, optimizer: torch.optim.Optimizer, tracked: Tracked) -> None:
-    """Warn if no scheduler is tracked for an optimizer that has one. Schedulers store ``initial_lr`` in its groups."""
+def _warn_about_untracked_scheduler(
+    name: str, optimizer: torch.optim.Optimizer, tracked: Tracked
+) -> None:
+    """Warn if no scheduler is tracked for an optimizer that has one.
+
+    Schedulers store ``initial_lr`` in its groups.
+    """
     if not any("initial_lr" in group for group in optimizer.param_groups):
         return
-    objects = walk(tracked.others, 4, lambda one: not isinstance(one, torch.Tensor | torch.nn.Module))
+    objects = walk(
+        tracked.others, 4, lambda one: not isinstance(one, torch.Tensor | torch.nn.Module)
+    )
     groups = optimizer.param_groups  # A wrapper shares them with the optimizer inside it.
-    if not any(isinstance(one, LRScheduler) and one.optimizer.param_groups is groups for _, _, one in objects):
+    if not any(
+        isinstance(one, LRScheduler) and one.optimizer.param_groups is groups
+        for _, _, one in objects
+    ):
         script_misuse.warn_once(
             f"scheduler of {name}",
-            f"warning: the parameter groups of {name} have an initial_lr, but no scheduler of {name} is tracked. If "
-            "the script has one, track it, because joining workers and resumed runs would restart its schedule",
+            f"warning: the parameter groups of {name} have an initial_lr, but no scheduler of "
+            f"{name} is tracked. If the script has one, track it, because joining workers and "
+            "resumed runs would restart its schedule",
         )
 
 
 def _middle_element(values: torch.Tensor) -> bytes:
-    """Return the bytes of a tensor's middle element. Unlike its value, they compare equal for NaN."""
+    """Return the bytes of a tensor's middle element.
+
+    Unlike its value, they compare equal for NaN.
+    """
     if not values.numel() or values.layout is not torch.strided:
         return b""
-    return values.reshape(-1)[values.numel() // 2].cpu().reshape(1).view(torch.uint8).numpy().tobytes()
+    return (
+        values.reshape(-1)[values.numel() // 2].cpu().reshape(1).view(torch.uint8).numpy().tobytes()
+    )
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:

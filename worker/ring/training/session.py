@@ -1,4 +1,7 @@
-"""The session that implements a ``Ring``. It holds the tracked objects and the broker connection."""
+"""The session that implements a ``Ring``.
+
+It holds the tracked objects and the broker connection.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +65,19 @@ from .step_api import Step
 from .step_loop import StepLoop
 
 _FLUSH_TIMEOUT = 5.0
-_SCRIPT_SIGNALS = signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM
+_SCRIPT_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGALRM,
+)
 
 ONE_TRAINING_PER_RUN = (
-    "a run can train only once, because a replacement worker would start with the first training loop. Use one "
-    "job for each fold or stage, and pass it as an argument: reknit run --ring --job fold$fold train.py $fold"
+    "a run can train only once, because a replacement worker would start with the first training "
+    "loop. Use one job for each fold or stage, and pass it as an argument: reknit run --ring "
+    "--job fold$fold train.py $fold"
 )
 
 
@@ -74,7 +85,8 @@ class Session:
     """The state of a process from ``reknit.join()`` to the end of its ``with`` block.
 
     Args:
-        context: The worker's configuration from its agent, or None for a single worker without a launcher.
+        context: The worker's configuration from its agent, or None for a single worker without a
+            launcher.
         state: The script's ``State``, or None if it has joined without one.
 
     Attributes:
@@ -87,7 +99,9 @@ class Session:
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
         self.slots = self.context.slots
-        self.run_name = time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
+        self.run_name = (
+            time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
+        )
         self.state = state
         self.tracked = Tracked(None if state is None else items_for_ring(state))
         self.loop: StepLoop | None = None
@@ -130,35 +144,56 @@ class Session:
         return self.loop.slot if self.loop is not None else -1
 
     def merge(self, name: str, how: str | Merge) -> None:
-        """Declare how to combine a module buffer across micro-batches. This implements :meth:`Ring.merge`."""
+        """Declare how to combine a module buffer across micro-batches.
+
+        This implements :meth:`Ring.merge`.
+        """
         if self.loop is not None:
-            raise UsageError("ring.merge must be called before ring.steps", hint="call it before the training loop")
+            raise UsageError(
+                "ring.merge must be called before ring.steps",
+                hint="call it before the training loop",
+            )
         self.tracked.refresh()
         self.tracked.merge(name, how)
 
-    def run(self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation) -> Iterator[Step]:
-        """Start training, and return an iterator over the steps. This implements :meth:`Ring.steps`."""
+    def run(
+        self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation
+    ) -> Iterator[Step]:
+        """Start training, and return an iterator over the steps.
+
+        This implements :meth:`Ring.steps`.
+        """
         if not 0 <= done <= batches.schedule.steps:
             raise UsageError(
-                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, got done={done}",
+                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, "
+                f"got done={done}",
                 hint="set done to the number of completed steps, or increase epochs",
             )
         if type(block_size) is not int or block_size < 1:
             raise UsageError(
                 f"block_size must be a positive integer, got {block_size!r}",
-                hint="pass the number of micro-batches that each worker usually computes in a step, or omit block_size",
+                hint=(
+                    "pass the number of micro-batches that each worker usually computes in a "
+                    "step, or omit block_size"
+                ),
             )
         if self.loop is not None:
-            raise UnsupportedInRingMode("ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN)
+            raise UnsupportedInRingMode(
+                "ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN
+            )
         if self.state is None:
             raise UsageError(
                 "ring.steps needs the training state, but reknit.join was called without it",
-                hint="write `state = reknit.State(model=model, optimizer=optimizer)` and `reknit.join(state)`",
+                hint=(
+                    "write `state = reknit.State(model=model, optimizer=optimizer)` and "
+                    "`reknit.join(state)`"
+                ),
             )
         self.tracked.refresh()
         if not self.tracked.modules:
             raise UsageError(
-                "the State has no module to train", hint="assign it before ring.steps: state.model = model"
+                "the State has no module to train",
+                hint="assign it before ring.steps: state.model = model",
             )
         self.loop = self._build_loop(batches, accumulation, done, block_size)
         self.tracked.items.has_fixed_objects = True
@@ -169,10 +204,17 @@ class Session:
             self.loop.job.request_leave(self.leave_reason)
         return self.loop.steps()
 
-    def _build_loop(self, batches: Batches, accumulation: Accumulation, done: int, block_size: int) -> StepLoop:
+    def _build_loop(
+        self, batches: Batches, accumulation: Accumulation, done: int, block_size: int
+    ) -> StepLoop:
         """Create the step loop and the components that it uses, in dependency order."""
-        context, tracked, bus, schedule = self.context, self.tracked, self.bus, batches.schedule
-        optimizers = [value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)]
+        context = self.context
+        tracked = self.tracked
+        bus = self.bus
+        schedule = batches.schedule
+        optimizers = [
+            value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)
+        ]
 
         # The training state.
         accumulation.register_hooks(optimizers)
@@ -188,12 +230,21 @@ class Session:
         script_state = ScriptState(batches)
         flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
-        snapshotter = Snapshotter(tracked, warm_up_to=memory_budget(context.snapshot_memory) // host_copies(context))
+        snapshotter = Snapshotter(
+            tracked, warm_up_to=memory_budget(context.snapshot_memory) // host_copies(context)
+        )
 
         # The ring protocol.
-        transport = TransportChoice(context.transport, [parameter for _, parameter in tracked.trained()])
+        transport = TransportChoice(
+            context.transport, [parameter for _, parameter in tracked.trained()]
+        )
         data = DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable)
-        may_share = bus is not None and context.shared_memory and transport.reduces_in_place and not context.overlap
+        may_share = (
+            bus is not None
+            and context.shared_memory
+            and transport.reduces_in_place
+            and not context.overlap
+        )
         shared = _shared_buffers() if may_share else None
         driver = RingDriver(
             context,
@@ -203,7 +254,9 @@ class Session:
             data=data,
             evaluate_loss=_loss_of,
             block_size=block_size,
-            deterministic_kernels=has_deterministic_kernels(parameter for _, parameter in tracked.parameters()),
+            deterministic_kernels=has_deterministic_kernels(
+                parameter for _, parameter in tracked.parameters()
+            ),
             rolling_hash=transport.rolling_hash,
             shared=shared,
         )
@@ -220,7 +273,15 @@ class Session:
             event_log=lambda: events.event_log,
             done=done,
         )
-        restorer = Restorer(driver, tracked, flat, schedule, memory_snapshots=checkpointer.memory, bus=bus, done=done)
+        restorer = Restorer(
+            driver,
+            tracked,
+            flat,
+            schedule,
+            memory_snapshots=checkpointer.memory,
+            bus=bus,
+            done=done,
+        )
         # With `--init-from`, the initial weights are replaced, so their digest is irrelevant.
         digest = 0 if context.init_from else serialization.digest(tracked) or 1
         driver.send(ev.Initialized(digest, restorer.restorable_step()))
@@ -229,9 +290,15 @@ class Session:
 
         # The ring thread and the job.
         registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
-        may_use_servers = bus is not None and context.transport == "tcp" and context.reduction != "ring"
+        may_use_servers = (
+            bus is not None and context.transport == "tcp" and context.reduction != "ring"
+        )
         servers = ServerPool(context) if may_use_servers else None
-        all_reduce = SlicedTransport(shared) if context.transport == "tcp" else transport.create(driver.interrupted)
+        all_reduce = (
+            SlicedTransport(shared)
+            if context.transport == "tcp"
+            else transport.create(driver.interrupted)
+        )
         if servers is not None:
             exchange = ServerExchange(context, servers, self._sink.post)
             all_reduce = ServerTransport(exchange, driver.interrupted, all_reduce)
@@ -301,16 +368,25 @@ class Session:
         if loop is None:
             event = failure(error, worker=worker, incarnation=self.context.incarnation)
         else:
-            if isinstance(error, Diverged):  # Only checkpoints are compared in full, so the snapshots may be wrong.
+            # Only checkpoints are compared in full, so the snapshots may be wrong.
+            if isinstance(error, Diverged):
                 loop.replica.checkpointer.memory.clear()
-            incarnation, slot = loop.driver.state.incarnation, loop.failed_slot
+            incarnation = loop.driver.state.incarnation
+            slot = loop.failed_slot
             event = failure(
-                error, worker=worker, incarnation=incarnation, step=loop.index, slot=slot, samples=loop.samples
+                error,
+                worker=worker,
+                incarnation=incarnation,
+                step=loop.index,
+                slot=slot,
+                samples=loop.samples,
             )
         self._sink.post(event)
 
     def drain(self, reason: str) -> None:
-        """Make this worker leave the job after the current step or shard. This can be called from a signal handler.
+        """Make this worker leave the job after the current step or shard.
+
+        This can be called from a signal handler.
 
         Raises:
             Left: If the script is neither training nor processing a shard.
@@ -319,7 +395,9 @@ class Session:
         if self.loop is not None:
             # The interrupted code may hold the locks that the request needs.
             request = self.loop.job.request_leave
-            threading.Thread(target=request, args=(self.leave_reason,), name="drain", daemon=True).start()
+            threading.Thread(
+                target=request, args=(self.leave_reason,), name="drain", daemon=True
+            ).start()
         elif not self.open_leases:
             raise Left(self.leave_reason)
 
@@ -334,7 +412,10 @@ class Session:
             self.leave_loop()
 
     def close(self, *, failed: bool) -> None:
-        """End the session. After a failure the broker connection stays open, so that the failure can be reported."""
+        """End the session.
+
+        After a failure the broker connection stays open, so that the failure can be reported.
+        """
         if self.loop is not None:
             self.loop.close()
             self.tracked.items.has_fixed_objects = False
@@ -355,13 +436,16 @@ class Session:
 
 def _script_handles_signals() -> bool:
     """Return whether a common signal runs Python code that is not reknit's, such as that which raises on Ctrl-C."""
-    return sigterm.has_script_handler() or any(map(stdlib_internals.signal_handler, _SCRIPT_SIGNALS))
+    return sigterm.has_script_handler() or any(
+        map(stdlib_internals.signal_handler, _SCRIPT_SIGNALS)
+    )
 
 
 def _shared_buffers() -> SharedBuffers | None:
     try:
         return SharedBuffers()
-    except OSError:  # For example, `ulimit -v` limits the address space. The workers then use the ring's links.
+    except OSError:
+        # For example, `ulimit -v` limits the address space. The workers then use the ring's links.
         return None
 
 

@@ -1,7 +1,7 @@
 """The ``Step`` that a script iterates over, and the losses and metrics that it reports for each micro-batch.
 
-The gradient of a step is ``sum(n_i * grad(loss_i)) / sum(n_i)``, where ``n_i`` is the number of items that ``loss_i``
-is a mean over. By default, these items are the samples of the micro-batch.
+The gradient of a step is ``sum(n_i * grad(loss_i)) / sum(n_i)``, where ``n_i`` is the number of
+items that ``loss_i`` is a mean over. By default, these items are the samples of the micro-batch.
 """
 
 from __future__ import annotations
@@ -44,25 +44,30 @@ class _Loop(Protocol):
 class Step:
     """One optimizer step of a run. :meth:`Ring.steps` yields these objects.
 
-    Iterating over a step yields this worker's micro-batches. Their number varies: it can be zero, and it grows if
-    another worker fails during the step. When the iteration ends, the ``.grad`` of every tracked parameter is the mean
-    over the global batch, and it is bitwise identical on all workers.
+    Iterating over a step yields this worker's micro-batches. Their number varies: it can be zero,
+    and it grows if another worker fails during the step. When the iteration ends, the ``.grad`` of
+    every tracked parameter is the mean over the global batch, and it is bitwise identical on all
+    workers.
 
-    Process each micro-batch before you request the next one, on the thread that called :meth:`Ring.steps`: compute its
-    gradients or call :meth:`skip`. Otherwise the request raises a ``UsageError``.
+    Process each micro-batch before you request the next one, on the thread that called
+    :meth:`Ring.steps`: compute its gradients or call :meth:`skip`. Otherwise the request raises a
+    ``UsageError``.
 
-    Iterating again starts a *further pass* with the current weights, as L-BFGS and SAM need. In a further pass, every
-    worker computes all micro-batches of the step.
+    Iterating again starts a *further pass* with the current weights, as L-BFGS and SAM need. In a
+    further pass, every worker computes all micro-batches of the step.
 
     Attributes:
-        index: The number of the step, counted from 0 over all epochs. It jumps forward when the worker syncs its state
-            from a peer. With ``accumulate`` it counts rounds, and is that of the last round once the step is complete.
+        index: The number of the step, counted from 0 over all epochs. It jumps forward when the
+            worker syncs its state from a peer. With ``accumulate`` it counts rounds, and is that of
+            the last round once the step is complete.
         complete: Whether the gradient is in place. The following attributes are set when it is.
         rounds: The number of rounds that were accumulated.
         batch: The number of samples in the global batch.
         noise: With ``GradientNoise``, the estimated gradient noise scale in samples. Otherwise 0.
-        metrics: The global mean of each metric from :meth:`log`, over the micro-batches that logged it.
-        nonfinite: A ``(slot, sample IDs)`` pair for each micro-batch whose gradient or loss contained NaN or Inf.
+        metrics: The global mean of each metric from :meth:`log`, over the micro-batches that logged
+            it.
+        nonfinite: A ``(slot, sample IDs)`` pair for each micro-batch whose gradient or loss
+            contained NaN or Inf.
         generation: The generation of the membership in which the step was committed.
         passes: The number of completed further passes.
         broken: Whether the script abandoned a further pass after it had computed gradients in it.
@@ -79,7 +84,9 @@ class Step:
     def __init__(self, loop: _Loop, index: int) -> None:
         self.index = index
         self.complete = False
-        self.rounds, self.batch, self.noise = 1, 0, 0.0
+        self.rounds = 1
+        self.batch = 0
+        self.noise = 0.0
         self.metrics: dict[str, float] = {}
         self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
         self.generation = 0
@@ -100,7 +107,10 @@ class Step:
 
     @property
     def ends_epoch(self) -> bool:
-        """Whether this is the last step of its epoch. For an iterable dataset, read it after the micro-batch loop."""
+        """Whether this is the last step of its epoch.
+
+        For an iterable dataset, read it after the micro-batch loop.
+        """
         return self._loop.batches.ends_epoch(self.index)
 
     @property
@@ -108,22 +118,28 @@ class Step:
         """The mean loss over the global batch, or None if the step is incomplete or no micro-batch contributed.
 
         Raises:
-            UsageError: If the gradients were computed without :meth:`backward`, so that no loss is known.
+            UsageError: If the gradients were computed without :meth:`backward`, so that no loss is
+                known.
         """
         if self._loss is None and self._has_gradient:
             raise UsageError(
-                f"the loss of step {self.index} is unknown, because the script did not call step.backward",
+                f"the loss of step {self.index} is unknown, because the script did not call "
+                "step.backward",
                 hint="call step.backward(loss) instead of loss.backward()",
             )
         return self._loss
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield micro-batches until the step is complete. An abandoned micro-batch is yielded again."""
+        """Yield micro-batches until the step is complete.
+
+        An abandoned micro-batch is yielded again.
+        """
         previous = self._iterator() if self._iterator is not None else None
         if previous is not None:
             previous.close()
         iterator = self._record_error(self._loop.micro_batches(self))
-        self._iterator = weakref.ref(iterator)  # An iterator that the script abandons must be closed immediately.
+        # An iterator that the script abandons must be closed immediately.
+        self._iterator = weakref.ref(iterator)
         return iterator
 
     def _record_error(self, iterator: Generator[Any]) -> Generator[Any]:
@@ -144,20 +160,21 @@ class Step:
     ) -> None:
         """Backpropagate the mean loss of the current micro-batch, and include it in :attr:`loss`.
 
-        You can call this several times per micro-batch. Calls without ``weight`` are terms of one loss, and they are
-        summed. Calls with ``weight`` are separate parts: the step's gradient is ``sum(weight * gradient) /
-        sum(weight)`` over all parts of all micro-batches.
+        You can call this several times per micro-batch. Calls without ``weight`` are terms of one
+        loss, and they are summed. Calls with ``weight`` are separate parts: the step's gradient is
+        ``sum(weight * gradient) / sum(weight)`` over all parts of all micro-batches.
 
         Args:
-            loss: A tensor with one element: the mean over the micro-batch's samples, or over ``weight`` items.
-            weight: The number of items, such as tokens or pixels, that the loss is a mean over. It defaults to the
-                number of samples. With 0, the loss is ignored even if it is NaN.
+            loss: A tensor with one element: the mean over the micro-batch's samples, or over
+                ``weight`` items.
+            weight: The number of items, such as tokens or pixels, that the loss is a mean over. It
+                defaults to the number of samples. With 0, the loss is ignored even if it is NaN.
             scaler: Scales the loss before the backward pass. :attr:`loss` remains unscaled.
             **options: Passed to :meth:`torch.Tensor.backward`.
 
         Raises:
-            UsageError: If called outside the micro-batch loop, if ``loss`` has several elements, or if ``weight`` is
-                not a finite, non-negative number.
+            UsageError: If called outside the micro-batch loop, if ``loss`` has several elements, or
+                if ``weight`` is not a finite, non-negative number.
 
         Example::
 
@@ -174,8 +191,9 @@ class Step:
         if self.index < script_misuse.EARLY and _is_sum_reduction(loss):
             script_misuse.warn_once(
                 "sum",
-                "the loss of a micro-batch is a sum, so the step's gradient depends on the micro-batch size; use "
-                "step.backward(loss / n, weight=n), where n is the number of summed items",
+                "the loss of a micro-batch is a sum, so the step's gradient depends on the "
+                "micro-batch size; use step.backward(loss / n, weight=n), where n is the number "
+                "of summed items",
             )
         timeline = self._loop.timeline
         timeline.mark("step.forward")
@@ -189,15 +207,17 @@ class Step:
         self._loop.after_backward(self.index, scaler)
 
     def log(self, **metrics: Any) -> None:
-        """Record metrics of the current micro-batch. When the step is complete, ``metrics`` has their global means.
+        """Record metrics of the current micro-batch.
+
+        When the step is complete, ``metrics`` has their global means.
 
         Args:
-            **metrics: Each value is either a mean over the same items as the micro-batch's loss, or a ``(sum, count)``
-                pair. Use numbers or tensors with one element.
+            **metrics: Each value is either a mean over the same items as the micro-batch's loss, or
+                a ``(sum, count)`` pair. Use numbers or tensors with one element.
 
         Raises:
-            UsageError: If called outside the micro-batch loop, if a metric is logged twice for one micro-batch, or if a
-                value is not a number.
+            UsageError: If called outside the micro-batch loop, if a metric is logged twice for one
+                micro-batch, or if a value is not a number.
 
         Example::
 
@@ -210,9 +230,10 @@ class Step:
     def skip(self) -> None:
         """Exclude the current micro-batch from the step's gradient and loss, which become means over the other ones.
 
-        Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to module buffers still
-        count. The decision must be the same on every worker. To skip a micro-batch because of an exception, call this
-        inside the ``except`` block: the other workers then check that they cannot compute the micro-batch either.
+        Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to
+        module buffers still count. The decision must be the same on every worker. To skip a
+        micro-batch because of an exception, call this inside the ``except`` block: the other
+        workers then check that they cannot compute the micro-batch either.
 
         Raises:
             UsageError: If called outside the micro-batch loop.
@@ -235,7 +256,8 @@ class Step:
         if self._slot is None:
             after = "; use step.loss and step.metrics after the loop" if self.complete else ""
             raise UsageError(
-                f"{call} was called outside the loop over the micro-batches of step {self.index}{after}",
+                f"{call} was called outside the loop over the micro-batches of step "
+                f"{self.index}{after}",
                 hint=f"call {call} inside `for batch in step:`",
             )
         return self._slot
@@ -249,13 +271,19 @@ class Step:
         if self._error is None:
             raise UsageError(
                 f"the loop over the micro-batches of step {self.index} was left early",
-                hint="run `for batch in step:` to its end, even after errors; step.skip() excludes a micro-batch",
+                hint=(
+                    "run `for batch in step:` to its end, even after errors; step.skip() "
+                    "excludes a micro-batch"
+                ),
             )
         raise UsageError(
-            f"step {self.index} has no result, because the script caught an exception: {one_line(self._error)}",
+            f"step {self.index} has no result, because the script caught an exception: "
+            f"{one_line(self._error)}",
             hint=getattr(self._error, "hint", "")
-            or "do not catch the exception, so that the worker restarts; skip unreadable samples in the dataset or "
-            "the collate function",
+            or (
+                "do not catch the exception, so that the worker restarts; skip unreadable "
+                "samples in the dataset or the collate function"
+            ),
         ) from self._error
 
     def has_skipped_slot(self) -> bool:
@@ -275,7 +303,8 @@ class Step:
     def end_slot(self) -> SlotRecorder:
         """End the current micro-batch, and return the record of the losses and metrics that the script reported."""
         assert self._slot is not None
-        slot, self._slot = self._slot, None
+        slot = self._slot
+        self._slot = None
         return slot
 
     def set_result(
@@ -284,9 +313,13 @@ class Step:
         metrics: Mapping[str, float],
         nonfinite: tuple[tuple[int, tuple[int, ...]], ...],
     ) -> None:
-        """Store the step's global loss and metrics. If ``summary`` is None, the loss remains unchanged."""
+        """Store the step's global loss and metrics.
+
+        If ``summary`` is None, the loss remains unchanged.
+        """
         if summary is not None:
-            self._loss, self._has_gradient = summary.loss, summary.weight > 0
+            self._loss = summary.loss
+            self._has_gradient = summary.weight > 0
         self.metrics = dict(metrics)
         self.nonfinite = nonfinite
 
@@ -307,7 +340,8 @@ class SlotReport(msgspec.Struct, frozen=True):
 class SlotRecorder:
     """Records the losses and metrics that the script reports for a micro-batch of ``size`` samples.
 
-    Values on an accelerator are downloaded in the background, so that the script does not wait for the device.
+    Values on an accelerator are downloaded in the background, so that the script does not wait for
+    the device.
     """
 
     def __init__(self, size: int, downloads: Downloads) -> None:
@@ -323,7 +357,8 @@ class SlotRecorder:
 
     def skip(self) -> None:
         """Discard the losses that were recorded, and ignore further ones."""
-        self.skipped, self._zero_weight = True, False
+        self.skipped = True
+        self._zero_weight = False
         self._terms.clear()
         self._parts.clear()
 
@@ -340,8 +375,8 @@ class SlotRecorder:
     def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
         """Record a loss, and return the factor by which to multiply it before the backward pass.
 
-        A factor of 0 means that the micro-batch is skipped, or that the loss is a mean over no items. Such a loss is
-        usually NaN and must not be backpropagated.
+        A factor of 0 means that the micro-batch is skipped, or that the loss is a mean over no
+        items. Such a loss is usually NaN and must not be backpropagated.
         """
         if self.skipped:
             return 0.0
@@ -360,7 +395,10 @@ class SlotRecorder:
         if not (math.isfinite(items) and items >= 0):
             raise UsageError(
                 f"invalid loss weight {items:g}",
-                hint="pass the number of items over which the loss is averaged, which must be at least 0",
+                hint=(
+                    "pass the number of items over which the loss is averaged, which must be at "
+                    "least 0"
+                ),
             )
         if not items:
             self._zero_weight = True
@@ -387,7 +425,12 @@ class SlotRecorder:
             self._metrics[name] = self._read(name, value), None
 
     def _read(self, name: str, value: Any) -> _Scalar:
-        if isinstance(value, torch.Tensor) and not value.is_cpu and value.numel() == 1 and not value.is_complex():
+        if (
+            isinstance(value, torch.Tensor)
+            and not value.is_cpu
+            and value.numel() == 1
+            and not value.is_complex()
+        ):
             return self._downloads.start(value.detach())
         return to_float(name, value)
 
@@ -406,12 +449,19 @@ class SlotRecorder:
         return self._parts[0][1] if self._parts and not self.broken else self.weight
 
     def report(self) -> SlotReport:
-        """Return the loss and the metrics, combined over all calls that reported them. Wait for the downloads first."""
+        """Return the loss and the metrics, combined over all calls that reported them.
+
+        Wait for the downloads first.
+        """
         if self.broken:
             return SlotReport(None, 0.0, {})
         weight = self.weight
         if self._parts:
-            loss = _ordered_sum(float(part) * n for part, n in self._parts) / weight if len(self._parts) > 1 else None
+            loss = (
+                _ordered_sum(float(part) * n for part, n in self._parts) / weight
+                if len(self._parts) > 1
+                else None
+            )
             loss = float(self._parts[0][0]) if loss is None else loss
             loss = _ordered_sum((loss, *(float(term) for term in self._terms)))
         else:
@@ -428,8 +478,11 @@ class SlotRecorder:
         if self._terms and len(self._parts) > 1:
             raise UsageError(
                 "step.backward was called both with and without a weight in one micro-batch",
-                hint="if the calls cover separate parts of the micro-batch, pass weight= in every call; if they are "
-                "terms of one loss, add the terms and call step.backward once",
+                hint=(
+                    "if the calls cover separate parts of the micro-batch, pass weight= in every "
+                    "call; if they are terms of one loss, add the terms and call step.backward "
+                    "once"
+                ),
             )
 
 
@@ -448,7 +501,10 @@ def _is_sum_reduction(loss: torch.Tensor) -> bool:
 
 
 def _ordered_sum(values: Any) -> float:
-    """Add the values from left to right. The rounding of the built-in ``sum`` depends on the Python version."""
+    """Add the values from left to right.
+
+    The rounding of the built-in ``sum`` depends on the Python version.
+    """
     total = 0.0
     for value in values:
         total += value
@@ -456,11 +512,16 @@ def _ordered_sum(values: Any) -> float:
 
 
 def to_float(name: str, value: Any, kind: str = "metric") -> float:
-    """Convert a number or a one-element tensor to a float without rounding. ``name`` and ``kind`` are for errors."""
+    """Convert a number or a one-element tensor to a float without rounding.
+
+    ``name`` and ``kind`` are for errors.
+    """
     if isinstance(value, torch.Tensor):
         if value.numel() == 1 and not value.is_complex():
             return float(value.detach().item())
-        description = f"a {'complex ' if value.is_complex() else ''}tensor of shape {tuple(value.shape)}"
+        description = (
+            f"a {'complex ' if value.is_complex() else ''}tensor of shape {tuple(value.shape)}"
+        )
     elif isinstance(value, numbers.Real):  # This includes bool and NumPy's scalars.
         return float(value)
     else:
@@ -482,7 +543,9 @@ def to_sums(measured: Any, samples: int) -> Sums:
     sums = {}
     for name, value in measured.items():
         if not isinstance(name, str):
-            raise UsageError(f"the evaluation function returned the key {name!r}, which is not a string")
+            raise UsageError(
+                f"the evaluation function returned the key {name!r}, which is not a string"
+            )
         if isinstance(value, tuple):
             if len(value) != 2:
                 raise UsageError(

@@ -7,24 +7,31 @@ The script drives the loop through two nested iterators::
             step.backward(evaluate_loss(batch))
         optimizer.step()
 
-The ring thread decides what this worker does next, and passes that decision as a *task*. A step goes as follows:
+The ring thread decides what this worker does next, and passes that decision as a *task*. A step
+goes as follows:
 
-1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first (``_next_task``).
-2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and backward (``_run_slot``).
-3. Add the slot's gradients to those of the previous slots, on the model's device (``_add_slot``). After the last slot,
-   wait for the device, and hand the sums over to the ring thread (``_submit_sums``).
-4. Wait for the all-reduce (``_next_task`` again). If a peer fails meanwhile, its slots arrive as further tasks.
+1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first
+   (``_next_task``).
+2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and
+   backward (``_run_slot``).
+3. Add the slot's gradients to those of the previous slots, on the model's device (``_add_slot``).
+   After the last slot, wait for the device, and hand the sums over to the ring thread
+   (``_submit_sums``).
+4. Wait for the all-reduce (``_next_task`` again). If a peer fails meanwhile, its slots arrive as
+   further tasks.
 5. Write the mean gradient to ``.grad`` (``_apply_result``), which ends the inner loop.
 6. The script steps its optimizer, and can evaluate or save. Then it requests the next step.
 
 Optional features attach at these points:
 
 * Script checks, fault injection and event reports are ``StepHook`` objects.
-* Checkpoints and snapshots attach to ``Replica.begin_step``, ``before_micro_batches``, ``apply`` and ``finish``.
+* Checkpoints and snapshots attach to ``Replica.begin_step``, ``before_micro_batches``, ``apply``
+  and ``finish``.
 * Redundant computation is a kind of task (``_compute_redundant_slot``).
 * Evaluation runs between steps, and uses ``position`` and ``report_busy``.
 
-``index`` always means the ring's step number. With gradient accumulation, one ``Step`` spans several of them.
+``index`` always means the ring's step number. With gradient accumulation, one ``Step`` spans
+several of them.
 """
 
 from __future__ import annotations
@@ -86,12 +93,19 @@ from .replica import Replica
 from .step_api import SlotRecorder, Step
 
 _WAKE_BYTES = 8 << 20
-"""The gradient size in bytes above which the all-reduce starts while the weight digest is still being computed."""
+"""The gradient size in bytes above which the all-reduce starts while the weight digest is still
+being computed.
+"""
 _LEAVE_TIMEOUT = 5.0
-"""Seconds that a worker which leaves early waits to be released, and again for its pending data to be sent."""
+"""Seconds that a worker which leaves early waits to be released, and again for its pending data to
+be sent.
+"""
 
 Stage = Literal["", "before", "after", "end"]
-"""Whether the script is before or after a step's micro-batch loop, or at the end of the run. It is empty at first."""
+"""Whether the script is before or after a step's micro-batch loop, or at the end of the run.
+
+It is empty at first.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -107,7 +121,8 @@ class StepLoop:
     """Runs the steps of one training run on the training thread.
 
     Attributes:
-        current: The step that the script received last, or None before the first and after the last step.
+        current: The step that the script received last, or None before the first and after the last
+            step.
         index: The step that this worker is computing.
         slot: The slot that the script is computing, or -1 between micro-batches.
         samples: The sample IDs of the current micro-batch, for failure reports.
@@ -152,15 +167,18 @@ class StepLoop:
         self.index = self.slot = -1
         self.samples: tuple[int, ...] = ()
         self.left_early = self.ended = False
-        self._abandoned_slot = -1  # The slot in which the script left a further pass over the current step.
+        # The slot in which the script left a further pass over the current step.
+        self._abandoned_slot = -1
         self._has_applied = False
         self._sums_step = -1  # The step that the sums, the notes and the durations belong to.
         self._notes: dict[int, SlotNote] = {}
         self._slot_seconds: list[float] = []
         self._micro_batch = batches.schedule.micro_batch
         self._shape = flat.shape
-        self._batch_digest: int | None = None  # None unless the current slot is compared with another worker's.
-        self._received: StateCopy | None = None  # A peer's state that arrived before the script started the step.
+        # None unless the current slot is compared with another worker's.
+        self._batch_digest: int | None = None
+        # A peer's state that arrived before the script started the step.
+        self._received: StateCopy | None = None
 
     @property
     def failed_slot(self) -> int:
@@ -195,7 +213,8 @@ class StepLoop:
 
             step.check_finished()
             self._accumulation.check_learning_rates()
-            self._abandoned_slot, self.samples = -1, ()
+            self._abandoned_slot = -1
+            self.samples = ()
             for hook in self.hooks:
                 hook.after_step(step.index)
             self.index = step.index + 1
@@ -210,7 +229,8 @@ class StepLoop:
         self._check_thread()
         if step is not self.current:
             raise UsageError(
-                f"cannot iterate over the micro-batches of step {step.index}, because that step has ended",
+                f"cannot iterate over the micro-batches of step {step.index}, because that step "
+                "has ended",
                 hint="iterate over them before requesting the next step",
             )
         if step.complete:
@@ -228,7 +248,8 @@ class StepLoop:
                     self._apply_result(step, index, result)
                 case Begin(index):  # A peer's state was loaded.
                     if index != step.index:
-                        self.driver.send(ev.LoopEntered(index))  # The script has skipped the steps in between.
+                        # The script has skipped the steps in between.
+                        self.driver.send(ev.LoopEntered(index))
                     step.index = index
                 case Done():
                     raise self._finish_with_peers()
@@ -241,7 +262,8 @@ class StepLoop:
         for hook in self.hooks:
             hook.before_micro_batches(step.index)
         if self._received is not None and self._received.step == step.index:
-            # The peer copied its state at this point of its script, so this script has just applied its changes twice.
+            # The peer copied its state at this point of its script, so this script has just applied
+            # its changes twice.
             self.replica.reload(self._received)
         self._received = None
         self.replica.before_micro_batches(step.index)
@@ -277,21 +299,29 @@ class StepLoop:
                     assert_never(never)
 
     def _wait_for_task(self) -> Task:
-        """Return the next task. Unless more slots follow, first pass the sums of the computed slots to the ring."""
+        """Return the next task.
+
+        Unless more slots follow, first pass the sums of the computed slots to the ring.
+        """
         task = self.driver.poll_task()
         if task is None:
             self._submit_sums()
             task = self.driver.next_task()
         if isinstance(task, Verify):
-            self.replica.start_digest(self.downloads)  # The digest and the sums share one wait for the device.
+            # The digest and the sums share one wait for the device.
+            self.replica.start_digest(self.downloads)
         if isinstance(task, Copy | Verify) and self.driver.has_free_slot():
-            self.downloads.wait()  # The sums stay open, because each remaining slot would need a buffer otherwise.
+            # The sums stay open, because each remaining slot would need a buffer otherwise.
+            self.downloads.wait()
         elif not isinstance(task, Compute):
             self._submit_sums(digest_follows=isinstance(task, Verify))
         return task
 
     def _compute_slot(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
-        """Compute one micro-batch and submit its gradient. ``orphan`` means that its original owner has failed."""
+        """Compute one micro-batch and submit its gradient.
+
+        ``orphan`` means that its original owner has failed.
+        """
         started = time.monotonic()
         yield from self._run_slot(step, index, slot)
         self._finish_slot(step, index, slot)
@@ -299,7 +329,9 @@ class StepLoop:
         self._slot_seconds.append(seconds)
         if orphan:
             trace = self.driver.state.trace
-            self.driver.sink.span("step.recompute", started, started + seconds, trace, step=index, slot=slot)
+            self.driver.sink.span(
+                "step.recompute", started, started + seconds, trace, step=index, slot=slot
+            )
 
     def _run_slot(self, step: Step, index: int, slot: int) -> Generator[Any]:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
@@ -333,9 +365,11 @@ class StepLoop:
     def _finish_slot(self, step: Step, index: int, slot: int) -> None:
         """Add a micro-batch's gradients to this worker's sums, and note what the ring needs to know about it."""
         recorder = self._end_slot(step, index)
-        # The other workers must confirm that they cannot compute a micro-batch that an exception made the script skip.
+        # The other workers must confirm that they cannot compute a micro-batch that an exception
+        # made the script skip.
         caught = recorder.error if self.job.bus is not None else ""
-        if caught and self._batch_digest is None:  # The script may have modified its copy of the batch.
+        # The script may have modified its copy of the batch.
+        if caught and self._batch_digest is None:
             self._batch_digest = content_digest.digest(self.batches.fetch(index, slot))
         if caught or (self._batch_digest is not None and self.driver.is_audited(index, slot)):
             self._submit_digests(index, slot, recorder, caught)
@@ -349,20 +383,26 @@ class StepLoop:
             note = dataclasses.replace(note, metrics={SQUARED_NORM: (norm, 1.0)})
         buffer, copied = self.overlap.end(scaled=recorder.scale != self._micro_batch)
         self._add_slot(index, recorder, note, buffer, copied)
-        self.slot, self.samples = -1, ()
+        self.slot = -1
+        self.samples = ()
 
     def _submit_sums(self, *, digest_follows: bool = False) -> None:
         """Wait for the device, and pass the sums and the notes of the computed micro-batches to the ring thread."""
         if not self._sums:
             self.downloads.wait()
             return
-        started, shape = time.monotonic(), self.driver.state.slot_shape
+        started = time.monotonic()
+        shape = self.driver.state.slot_shape
         sums = self._sums.finish(self._blocks(self._sums_step), shape)
-        durations, self._slot_seconds = self._slot_seconds, []
-        for seconds in durations:  # Until now, the device may have been computing any of these micro-batches.
+        durations = self._slot_seconds
+        self._slot_seconds = []
+        # Until now, the device may have been computing any of these micro-batches.
+        for seconds in durations:
             self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
         for item in sums:
-            notes = tuple(note for slot in item.slots if (note := self._notes.pop(slot)) != SlotNote(slot))
+            notes = tuple(
+                note for slot in item.slots if (note := self._notes.pop(slot)) != SlotNote(slot)
+            )
             urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
             self.driver.send(ev.SlotsComputed(self._sums_step, item, notes, urgent=urgent))
         if self.slot < 0:
@@ -370,15 +410,21 @@ class StepLoop:
 
     def _apply_result(self, step: Step, index: int, result: Result) -> None:
         """Write an all-reduce result to ``.grad``, and complete the step unless gradient accumulation continues."""
-        committed, decision, accumulation = result.commit, result.commit.decision, self._accumulation
-        self.timeline.result(index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker)
+        committed = result.commit
+        decision = result.commit.decision
+        accumulation = self._accumulation
+        self.timeline.result(
+            index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker
+        )
         self.batches.applied(index, decision.lanes)
         samples = self.batches.count(index)
         for hook in self.hooks:
             hook.before_apply(index, result)
 
         accumulation.gradients.is_last_round = not decision.accumulates
-        summary = self.replica.apply(index, result, accumulation.gradients if accumulation.schedule else None)
+        summary = self.replica.apply(
+            index, result, accumulation.gradients if accumulation.schedule else None
+        )
         accumulation.add(decision, samples)
         self.batches.seed_after_micro_batches(index)
         self._meter.record_step(samples, summary.loss)
@@ -394,7 +440,9 @@ class StepLoop:
 
         total = accumulation.end()
         step.set_result(summary, total.metrics, total.nonfinite)
-        step.rounds, step.batch, step.noise = total.rounds, total.samples, total.noise
+        step.rounds = total.rounds
+        step.batch = total.samples
+        step.noise = total.noise
         step.generation = committed.generation
         step.complete = True
         self.stage = "after"
@@ -414,16 +462,21 @@ class StepLoop:
         batch = self.batches.fetch(index, slot)
         if long_seek:
             self.driver.enter("compute")
-        self.samples = self.batches.samples(index, slot)  # The samples of a stream are known only now.
-        # The script can modify the batch, so a slot that is selected for comparison later must be computed again.
-        self._batch_digest = content_digest.digest(batch) if self.driver.is_audited(index, slot) else None
+        # The samples of a stream are known only now.
+        self.samples = self.batches.samples(index, slot)
+        # The script can modify the batch, so a slot that is selected for comparison later must be
+        # computed again.
+        self._batch_digest = (
+            content_digest.digest(batch) if self.driver.is_audited(index, slot) else None
+        )
         step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 
     def _take_back_slot(self, step: Step) -> bool:
         """Discard the gradients of a skipped micro-batch, and return whether the script has processed or skipped it."""
         self._check_thread()
-        # The layout does not yet contain the parameters that the script has just unfrozen, and may have frozen again.
+        # The layout does not yet contain the parameters that the script has just unfrozen, and may
+        # have frozen again.
         trainable = self.replica.tracked.trainable
         if step.has_skipped_slot():
             for _, parameter in trainable():
@@ -432,17 +485,21 @@ class StepLoop:
         return (
             not self.batches.size
             or step.backward_called
-            or any(self._flat.has_gradients())  # This is faster than `trainable`, which visits all modules.
+            # This is faster than `trainable`, which visits all modules.
+            or any(self._flat.has_gradients())
             or any(parameter.grad is not None for _, parameter in trainable())
         )
 
     def _check_thread(self) -> None:
         if threading.current_thread() is not self._thread:
             raise UsageError(
-                f"a micro-batch was requested on the thread {threading.current_thread().name}, but ring.steps was "
-                f"called on {self._thread.name}",
-                hint="ring mode cannot read ahead, so iterate over the step on the thread that called ring.steps; to "
-                "load data in the background, pass a DataLoader with num_workers to ring.steps",
+                f"a micro-batch was requested on the thread {threading.current_thread().name}, "
+                f"but ring.steps was called on {self._thread.name}",
+                hint=(
+                    "ring mode cannot read ahead, so iterate over the step on the thread that "
+                    "called ring.steps; to load data in the background, pass a DataLoader with "
+                    "num_workers to ring.steps"
+                ),
             )
 
     def _end_slot(self, step: Step, index: int) -> SlotRecorder:
@@ -458,19 +515,24 @@ class StepLoop:
             return
         self._shape = self._flat.shape
         self.overlap.layout_changed()
-        driver, previous = self.driver, self.driver.state.slot_shape
+        driver = self.driver
+        previous = self.driver.state.slot_shape
         if self._shape.schema == previous.schema:
             return
         shape = self._transport.buffer_shape(self._shape)
         with driver.lock:
-            has_submitted = bool(self._sums) or (bool(driver.state.computed) and index == driver.state.step)
+            has_submitted = bool(self._sums) or (
+                bool(driver.state.computed) and index == driver.state.step
+            )
             driver.send(ev.SlotShapeChanged(shape))
         if has_submitted:
             difference = flat_layout.schema_difference(shape.schema, previous.schema)
             raise UnsupportedInRingMode(
                 f"the micro-batches of step {index} differ: {difference}",
-                hint="all micro-batches of a step must train the same parameters, and persistent buffers must keep "
-                "their shapes",
+                hint=(
+                    "all micro-batches of a step must train the same parameters, and persistent "
+                    "buffers must keep their shapes"
+                ),
             )
 
     def _add_slot(
@@ -481,25 +543,41 @@ class StepLoop:
         buffer: GradientBuffer | None = None,
         copied: Sequence[bool] = (),
     ) -> None:
-        """Move a micro-batch's gradients into the sums. Its trailer and its note are completed after the downloads."""
-        flat, slot, samples = self._flat, note.slot, self.samples
+        """Move a micro-batch's gradients into the sums.
+
+        Its trailer and its note are completed after the downloads.
+        """
+        flat = self._flat
+        slot = note.slot
+        samples = self.samples
         has_gradients = flat.has_gradients()
-        scale, shape = recorder.scale / self._micro_batch, self.driver.state.slot_shape
+        scale = recorder.scale / self._micro_batch
+        shape = self.driver.state.slot_shape
         self._sums_step = index
-        is_finite = self._sums.add(slot, self._blocks(index), shape, scale, into=buffer, copied=copied)
+        is_finite = self._sums.add(
+            slot, self._blocks(index), shape, scale, into=buffer, copied=copied
+        )
         values = flat.buffers.download(self.downloads)
 
         def complete() -> None:
-            report, weight = recorder.report(), len(samples) / self._micro_batch
+            report = recorder.report()
+            weight = len(samples) / self._micro_batch
             self._sums.set_trailer(
                 slot,
                 flat.make_trailer(
-                    values, has_gradients, slot=slot, weight=weight, loss=report.loss, counts=report.weight
+                    values,
+                    has_gradients,
+                    slot=slot,
+                    weight=weight,
+                    loss=report.loss,
+                    counts=report.weight,
                 ),
             )
             finite = (report.loss is None or math.isfinite(report.loss)) and is_finite()
             metrics = {**report.metrics, **note.metrics}
-            self._notes[slot] = dataclasses.replace(note, metrics=metrics, nonfinite=() if finite else samples)
+            self._notes[slot] = dataclasses.replace(
+                note, metrics=metrics, nonfinite=() if finite else samples
+            )
 
         self.downloads.then(complete)
 
@@ -522,12 +600,17 @@ class StepLoop:
         if self._batch_digest is not None:
             self._submit_digests(index, slot, recorder)
         self._flat.drop_gradients()
-        self.slot, self.samples = -1, ()
+        self.slot = -1
+        self.samples = ()
 
-    def _submit_digests(self, index: int, slot: int, recorder: SlotRecorder, caught: str = "") -> None:
+    def _submit_digests(
+        self, index: int, slot: int, recorder: SlotRecorder, caught: str = ""
+    ) -> None:
         """Report the data and gradient digests of a micro-batch, and any error that the script caught in it."""
         scale = recorder.scale / self._micro_batch
-        gradient = self._flat.gradient_digest(scale) if any(self._flat.has_gradients()) else NO_GRADIENT
+        gradient = (
+            self._flat.gradient_digest(scale) if any(self._flat.has_gradients()) else NO_GRADIENT
+        )
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
     # Further passes over a complete step.
@@ -535,20 +618,28 @@ class StepLoop:
     def _further_pass(self, step: Step) -> Generator[Any]:
         """Yield all micro-batches of a complete step again, and replace its gradients, loss and metrics.
 
-        Only the script knows how many passes follow, and no worker can join in the middle of a step. Each worker
-        therefore computes all slots itself and sums them in the canonical order, which is bitwise identical on all
-        workers. A pass without any loss or gradient leaves the step's gradient in place.
+        Only the script knows how many passes follow, and no worker can join in the middle of a
+        step. Each worker therefore computes all slots itself and sums them in the canonical order,
+        which is bitwise identical on all workers. A pass without any loss or gradient leaves the
+        step's gradient in place.
         """
         if step.rounds > 1:
             raise UsageError(
-                f"cannot iterate over step {step.index} again, because it accumulated {step.rounds} rounds",
-                hint="do not use accumulate with optimizers that evaluate a step several times, such as L-BFGS or SAM",
+                f"cannot iterate over step {step.index} again, because it accumulated "
+                f"{step.rounds} rounds",
+                hint=(
+                    "do not use accumulate with optimizers that evaluate a step several times, "
+                    "such as L-BFGS or SAM"
+                ),
             )
-        index, flat, used = step.index, self._flat, self.batches.schedule.used(step.index)
+        index = step.index
+        flat = self._flat
+        used = self.batches.schedule.used(step.index)
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()
-        contributed, all_processed = False, True
+        contributed = False
+        all_processed = True
         try:
             for slot in range(used):
                 self.driver.enter("evaluate")
@@ -557,18 +648,24 @@ class StepLoop:
                     yield batch
                 all_processed &= self._take_back_slot(step)
                 recorder = self._end_slot(step, index)
-                contributed |= recorder.weight > 0 and (recorder.has_loss or any(flat.has_gradients()))
-                if contributed and not all_processed:  # A pass that only inspects the micro-batches is harmless.
+                contributed |= recorder.weight > 0 and (
+                    recorder.has_loss or any(flat.has_gradients())
+                )
+                # A pass that only inspects the micro-batches is harmless.
+                if contributed and not all_processed:
                     raise _unprocessed_slot_error(index)
                 self._add_slot(index, recorder, SlotNote(slot))
         except BaseException:
             self._sums.discard()
             self._notes.clear()
-            step.broken = contributed or any(parameter.grad is not None for parameter in flat.parameters)
+            step.broken = contributed or any(
+                parameter.grad is not None for parameter in flat.parameters
+            )
             flat.set_gradients(previous)
             raise
         finally:
-            # An exception ends this generator before it is reported, and looks the same as a harmless `break`.
+            # An exception ends this generator before it is reported, and looks the same as a
+            # harmless `break`.
             self._abandoned_slot, self.slot = self.slot, -1
 
         (total,) = self._sums.finish(self._blocks(index), self.driver.state.slot_shape)
@@ -576,14 +673,17 @@ class StepLoop:
         metrics = [note.metrics for note in notes]
         nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
         samples = self.batches.count(index)
-        summary = flat.apply(total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used)
+        summary = flat.apply(
+            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used
+        )
         self.driver.pool.give(total.buffer)
         if contributed:
             step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
         else:
             flat.set_gradients(previous)
             step.set_result(None, ordered_means(metrics), step.nonfinite)
-        self._abandoned_slot, self.samples = -1, ()
+        self._abandoned_slot = -1
+        self.samples = ()
         self.driver.enter("user")
         step.passes += 1
         self.batches.seed_after_micro_batches(index, step.passes)
@@ -591,23 +691,30 @@ class StepLoop:
     # The end of the run. All workers that finish it have the state after the last committed step.
 
     def _finish_after_last_step(self) -> None:
-        """Wait until all workers have finished the run. Raise ``Interrupted`` if the run was stopped early."""
+        """Wait until all workers have finished the run.
+
+        Raise ``Interrupted`` if the run was stopped early.
+        """
         driver = self.driver
         self._begin_finishing()
         while not isinstance(task := self._next_task(None), Done):
-            # This worker was evicted and has rejoined in the meantime, so it has loaded the final state.
+            # This worker was evicted and has rejoined in the meantime, so it has loaded the final
+            # state.
             assert isinstance(task, Begin), f"{task} after the last step"
             self.replica.begin_step(task.step)
         self._finish()
         ended_by_itself = driver.state.ended_by or driver.state.data_exhausted
-        if driver.state.total < self.batches.schedule.steps and (self.driver.state.stopping or not ended_by_itself):
+        if driver.state.total < self.batches.schedule.steps and (
+            self.driver.state.stopping or not ended_by_itself
+        ):
             _interrupt_script()
 
     def leave_loop(self, leave_reason: str) -> None:
         """After a ``break``, agree with the peers whether the run ends here or continues without this worker.
 
         Args:
-            leave_reason: Why this worker was asked to leave before the ``break``, or empty if it was not.
+            leave_reason: Why this worker was asked to leave before the ``break``, or empty if it
+                was not.
         """
         driver = self.driver
         if self.ended:
@@ -622,16 +729,24 @@ class StepLoop:
         if leave_reason:
             self.job.request_leave(leave_reason)
         if self.slot >= 0:
-            driver.partial_slot.invalidate("the script has left the loop in the middle of a micro-batch")
+            driver.partial_slot.invalidate(
+                "the script has left the loop in the middle of a micro-batch"
+            )
             self._flat.restore_buffers()
-            self.slot, self.samples = -1, ()
+            self.slot = -1
+            self.samples = ()
         self.index = self.current.index + self.current.complete
         driver.send(ev.LoopLeft())
         self._begin_finishing()
         try:
-            # A step with these empty slots is never committed. It only tells the peers that this script has left.
+            # A step with these empty slots is never committed. It only tells the peers that this
+            # script has left.
             while isinstance(task := self._next_task(None), Compute):
-                driver.send(ev.SlotsComputed(task.step, self._sums.zeros(task.slot, driver.state.slot_shape)))
+                driver.send(
+                    ev.SlotsComputed(
+                        task.step, self._sums.zeros(task.slot, driver.state.slot_shape)
+                    )
+                )
         except Left:
             return
         if isinstance(task, Done):
@@ -641,8 +756,8 @@ class StepLoop:
         # The peers have already committed further steps.
         if not driver.state.leave_reason:
             reason = (
-                f"the script left its training loop after step {self.index - 1} on this worker, but continues on "
-                "other workers"
+                f"the script left its training loop after step {self.index - 1} on this worker, "
+                "but continues on other workers"
             )
             print_notice(reason)
             self.job.request_leave(reason)
@@ -652,7 +767,8 @@ class StepLoop:
 
     def _finish_with_peers(self) -> Left | Interrupted:
         """Finish a run that the peers' scripts ended before the current step, and return the exception to raise."""
-        workers, total = self.driver.state.ended_by, self.driver.state.total
+        workers = self.driver.state.ended_by
+        total = self.driver.state.total
         self._finish()
         if self.driver.state.stopping:
             return Interrupted("the run was stopped")
@@ -660,7 +776,8 @@ class StepLoop:
             return Interrupted("all workers were asked to leave")
         reason = (
             f"the run ended after step {total - 1}, because the script left its training loop on "
-            f"{', '.join(sorted(workers))}. This worker exits without running the code after the loop"
+            f"{', '.join(sorted(workers))}. This worker exits without running the code after the "
+            "loop"
         )
         print_notice(reason)
         return Left(reason)
@@ -671,14 +788,18 @@ class StepLoop:
         self.driver.enter("finish")
 
     def _finish(self) -> None:
-        """Save the final checkpoint, and publish ``worker.finished``. Exit instead if this worker must resume."""
+        """Save the final checkpoint, and publish ``worker.finished``.
+
+        Exit instead if this worker must resume.
+        """
         driver = self.driver
         save_error = self.replica.finish()
-        self.ended, self.stage = True, "end"
+        self.ended = True
+        self.stage = "end"
         if driver.state.must_resume:
             print_notice(
-                f"the other workers left after step {driver.state.total - 1}, before this worker could take over; "
-                "it restarts to resume the run"
+                f"the other workers left after step {driver.state.total - 1}, before this worker "
+                "could take over; it restarts to resume the run"
             )
             raise SystemExit(os.EX_TEMPFAIL)
         driver.sink.post(
@@ -707,28 +828,42 @@ class StepLoop:
 
     # Work between micro-batch loops: clipping and evaluation.
 
-    def parameters_with_gradients(self, parameters: Sequence[torch.nn.Parameter] | None) -> list[torch.nn.Parameter]:
+    def parameters_with_gradients(
+        self, parameters: Sequence[torch.nn.Parameter] | None
+    ) -> list[torch.nn.Parameter]:
         """Return those of the given parameters, or of all trained ones, that have a gradient from this step."""
         if not self._has_applied or (self.current is not None and not self.current.complete):
             raise UsageError(
                 "the gradient of the step is not available yet",
                 hint="clip after the loop over the micro-batches, before optimizer.step()",
             )
-        return [p for p in (self._flat.parameters if parameters is None else parameters) if p.grad is not None]
+        return [
+            p
+            for p in (self._flat.parameters if parameters is None else parameters)
+            if p.grad is not None
+        ]
 
     def position(self) -> RunPosition:
-        """Return the script's position in the run. Raise ``UsageError`` before the first step or in a micro-batch."""
+        """Return the script's position in the run.
+
+        Raise ``UsageError`` before the first step or in a micro-batch.
+        """
         if self.slot >= 0:
             raise UsageError(
-                f"ring.evaluate was called inside the loop over the micro-batches of step {self.index}",
-                hint="call it between two steps or after the last one, because workers have different numbers of "
-                "micro-batches",
+                "ring.evaluate was called inside the loop over the micro-batches of step "
+                f"{self.index}",
+                hint=(
+                    "call it between two steps or after the last one, because workers have "
+                    "different numbers of micro-batches"
+                ),
             )
         if not self.stage:
             raise UsageError(
                 "ring.evaluate was called before the first step",
-                hint="call it in or after the loop over the steps; before the loop, a joining worker does not have "
-                "the current weights",
+                hint=(
+                    "call it in or after the loop over the steps; before the loop, a joining "
+                    "worker does not have the current weights"
+                ),
             )
         committed = self.driver.state.total if self.stage == "end" else self.replica.position
         return RunPosition(self.stage, committed, self.replica.chain)
@@ -736,7 +871,8 @@ class StepLoop:
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
         """Make heartbeats and failure reports show that this worker is evaluating the given samples."""
         self.raise_if_ended()
-        self._abandoned_slot, self.samples = -1, samples
+        self._abandoned_slot = -1
+        self.samples = samples
         self.driver.enter("evaluate")
 
     def report_back_in_script(self) -> None:
@@ -758,15 +894,18 @@ class StepLoop:
 def _unprocessed_slot_error(index: int) -> UsageError:
     """Return the error for a micro-batch that the script has neither processed nor skipped.
 
-    A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would be attributed to the
-    wrong slots. The message itself names ``step.skip``, because alerts and the run's outcome do not include the hint.
+    A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would
+    be attributed to the wrong slots. The message itself names ``step.skip``, because alerts and the
+    run's outcome do not include the hint.
     """
     return UsageError(
-        f"the script requested the next micro-batch of step {index}, but an earlier one has no gradient; "
-        "call step.skip() to leave out a micro-batch",
-        hint="if you did not intend to leave one out, check that the model is tracked, and remove any code that reads "
-        "ahead, such as list(step) or a prefetcher; to load data in the background, pass a DataLoader with "
-        "num_workers to ring.steps",
+        f"the script requested the next micro-batch of step {index}, but an earlier one has no "
+        "gradient; call step.skip() to leave out a micro-batch",
+        hint=(
+            "if you did not intend to leave one out, check that the model is tracked, and remove "
+            "any code that reads ahead, such as list(step) or a prefetcher; to load data in the "
+            "background, pass a DataLoader with num_workers to ring.steps"
+        ),
     )
 
 

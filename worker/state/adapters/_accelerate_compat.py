@@ -25,10 +25,13 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
     """
     for name in ("launch_command_parser", "load_config_from_file", "_validate_launch_command"):
         if not hasattr(launch, name):
-            raise UsageError(f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate")
+            raise UsageError(
+                f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate"
+            )
     args = launch.launch_command_parser().parse_args([f"--config_file={path}", "script"])
     if getattr(launch.load_config_from_file(path), "num_processes", None) == -1:
-        args.num_processes = os.cpu_count()  # Accelerate requires a number, and divides the CPU threads by it.
+        # Accelerate requires a number, and divides the CPU threads by it.
+        args.num_processes = os.cpu_count()
     args, config, has_mixed_precision = launch._validate_launch_command(args)  # noqa: SLF001
     if args.use_deepspeed:
         fields = list(config.deepspeed_config)
@@ -41,7 +44,8 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
 def _prepared(accelerator: Any, name: str) -> list[Any]:
     if not isinstance(found := getattr(accelerator, name, None), list):
         raise UsageError(
-            f"State cannot save an Accelerator with this version of Accelerate, because it has no list {name}",
+            "State cannot save an Accelerator with this version of Accelerate, because it has no "
+            f"list {name}",
             hint="upgrade reknit, or install an earlier version of Accelerate",
         )
     return found

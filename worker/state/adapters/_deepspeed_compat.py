@@ -18,16 +18,21 @@ class _Optimizer(NamedTuple):
 
     masters: str  # The attribute with this rank's partitions of the master weights.
     keys: tuple[str, ...]  # The entries of the state dict that hold tensors.
-    has_gradients: Callable[[Any], bool]  # Whether a backward pass has run since the last optimizer step.
+    # Whether a backward pass has run since the last optimizer step.
+    has_gradients: Callable[[Any], bool]
 
 
 _FLAT_KEYS = ("base_optimizer_state", "single_partition_of_fp32_groups")
 _OPTIMIZERS = {
     "DeepSpeedZeroOptimizer": _Optimizer(
-        "single_partition_of_fp32_groups", _FLAT_KEYS, lambda optimizer: optimizer.micro_step_id >= 0
+        "single_partition_of_fp32_groups",
+        _FLAT_KEYS,
+        lambda optimizer: optimizer.micro_step_id >= 0,
     ),
     "BF16_Optimizer": _Optimizer(
-        "fp32_groups_flat_partition", _FLAT_KEYS, lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients))
+        "fp32_groups_flat_partition",
+        _FLAT_KEYS,
+        lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients)),
     ),
     "DeepSpeedZeroOptimizer_Stage3": _Optimizer(
         "fp32_partitioned_groups_flat",
@@ -39,7 +44,10 @@ _SCALER_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis
 
 
 def is_known_optimizer(optimizer: object) -> bool:
-    """Return whether this module can access an optimizer. Subclasses, such as ZenFlow's, have additional state."""
+    """Return whether this module can access an optimizer.
+
+    Subclasses, such as ZenFlow's, have additional state.
+    """
     return type(optimizer).__name__ in _OPTIMIZERS
 
 
@@ -52,7 +60,9 @@ def probe(engine: Any) -> str:
         read_optimizer(engine.optimizer)
     except (AttributeError, KeyError) as error:
         return f"{type(error).__name__}: {error}"
-    if engine.zero_optimization_stage() == 3 and not all(map(is_partitioned, engine.module.parameters())):
+    if engine.zero_optimization_stage() == 3 and not all(
+        map(is_partitioned, engine.module.parameters())
+    ):
         return "a parameter has no ds_tensor"
     return ""
 
@@ -88,17 +98,23 @@ def forced_boundary(engine: Any) -> bool | None:
 def read_optimizer(optimizer: Any) -> dict[str, Any]:
     """Return the parts of an optimizer's state that change during training, without the objects that need pickle."""
     state = optimizer.state_dict()
-    scaler, autocast_scaler = state.get("loss_scaler"), optimizer.torch_autocast_gradscaler
+    scaler = state.get("loss_scaler")
+    autocast_scaler = optimizer.torch_autocast_gradscaler
     is_dynamic = scaler is not None and scaler.dynamic
     return {
         "partitions": {key: state[key] for key in _kind(optimizer).keys},
-        "loss_scaler": {name: getattr(scaler, name) for name in _SCALER_FIELDS} if is_dynamic else {},
+        "loss_scaler": {name: getattr(scaler, name) for name in _SCALER_FIELDS}
+        if is_dynamic
+        else {},
         "autocast_scaler": {} if autocast_scaler is None else autocast_scaler.state_dict(),
     }
 
 
 def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
-    """Restore the result of :func:`read_optimizer` with the same world size. Its tensors may be on the CPU."""
+    """Restore the result of :func:`read_optimizer` with the same world size.
+
+    Its tensors may be on the CPU.
+    """
     state = optimizer.state_dict() | saved["partitions"]
     for name, value in saved["loss_scaler"].items():
         setattr(state["loss_scaler"], name, value)

@@ -9,8 +9,9 @@ from typing import Any
 def is_unstarted_loader(item: object) -> bool:
     """Return whether an object is a ``StatefulDataLoader`` that has no iterator yet.
 
-    Calling ``state_dict()`` on such a loader would create its iterator, which draws a seed and fixes the order of the
-    samples. If torchdata no longer has the attribute, every loader counts as started.
+    Calling ``state_dict()`` on such a loader would create its iterator, which draws a seed and
+    fixes the order of the samples. If torchdata no longer has the attribute, every loader counts as
+    started.
     """
     return isinstance(item, _loader_class()) and getattr(item, "_iterator", True) is None
 
@@ -21,7 +22,10 @@ def pending_state(loader: Any) -> dict[str, Any]:
 
 
 def set_pending_state(loader: Any, state: dict[str, Any]) -> None:
-    """Restore the result of :func:`pending_state`. A subclass may define another format, so its method is bypassed."""
+    """Restore the result of :func:`pending_state`.
+
+    A subclass may define another format, so its method is bypassed.
+    """
     _loader_class().load_state_dict(loader, state)
 
 

@@ -1,4 +1,7 @@
-"""Saves an ``Accelerator`` that was passed to ``State``. Importing this module does not import Accelerate."""
+"""Saves an ``Accelerator`` that was passed to ``State``.
+
+Importing this module does not import Accelerate.
+"""
 
 from __future__ import annotations
 
@@ -31,17 +34,21 @@ def read(accelerator: Any) -> dict[str, Any]:
         "accumulation_steps": accelerator.gradient_accumulation_steps,
         "scaler": None if accelerator.scaler is None else accelerator.scaler.state_dict(),
         "epochs": [getattr(loader, "iteration", 0) for loader in loaders],
-        "generators": [None if one is None else one.get_state() for one in map(_generator, loaders)],
+        "generators": [
+            None if one is None else one.get_state() for one in map(_generator, loaders)
+        ],
     }
 
 
 def load(accelerator: Any, state: dict[str, Any]) -> None:
     """Restore the result of :func:`read`, which was called at the end of an accumulation."""
-    before, now = state["accumulation_steps"], accelerator.gradient_accumulation_steps
+    before = state["accumulation_steps"]
+    now = accelerator.gradient_accumulation_steps
     accelerator.step = state["step"] * now // before
     if accelerator.scaler is not None and state["scaler"]:
         accelerator.scaler.load_state_dict(state["scaler"])
-    # A loader that the script prepares inside its loop does not exist yet, and starts from zero anyway.
+    # A loader that the script prepares inside its loop does not exist yet, and starts from zero
+    # anyway.
     loaders = _accelerate_compat.prepared_loaders(accelerator)
     for loader, epoch, saved in zip(loaders, state["epochs"], state["generators"], strict=False):
         loader.iteration = epoch

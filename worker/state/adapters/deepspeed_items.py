@@ -1,7 +1,9 @@
-"""Saves a DeepSpeed engine that was passed to ``State``. Importing this module does not import DeepSpeed.
+"""Saves a DeepSpeed engine that was passed to ``State``.
 
-An engine is an ``nn.Module``, but its ``state_dict()`` omits the optimizer and the counters, and in ZeRO stage 3 also
-the weights. ``State`` therefore saves an :class:`EngineState` in its place.
+Importing this module does not import DeepSpeed.
+
+An engine is an ``nn.Module``, but its ``state_dict()`` omits the optimizer and the counters, and in
+ZeRO stage 3 also the weights. ``State`` therefore saves an :class:`EngineState` in its place.
 """
 
 from __future__ import annotations
@@ -25,19 +27,24 @@ _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 
 def is_engine(item: object) -> bool:
     """Return whether an object is a ``DeepSpeedEngine``."""
-    return isinstance(item, getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", ()))
+    return isinstance(
+        item, getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", ())
+    )
 
 
 def stand_in(item: Any, declared: Iterable[Any]) -> Any:
     """Return the object whose state is saved for one of the ``declared`` items, which is usually the item itself."""
-    if "deepspeed" not in sys.modules or not isinstance(item, (nn.Module, torch.optim.Optimizer, _optimizer_class())):
+    if "deepspeed" not in sys.modules or not isinstance(
+        item, (nn.Module, torch.optim.Optimizer, _optimizer_class())
+    ):
         return item
     if is_engine(item):
         return EngineState(item)
     unwrapped = unwrap_optimizer(item)
     for engine in filter(is_engine, declared):
         if any(
-            unwrapped is part for part in (engine.module, engine.optimizer, getattr(engine, "basic_optimizer", None))
+            unwrapped is part
+            for part in (engine.module, engine.optimizer, getattr(engine, "basic_optimizer", None))
         ):
             return _SavedWithEngine()
     return item
@@ -48,13 +55,17 @@ def reject_part_of_engine(name: str, item: object) -> None:
     if "deepspeed" not in sys.modules:
         return
     needs_engine = isinstance(item, nn.Module) and (
-        any(map(is_engine, item.modules())) or any(map(_deepspeed_compat.is_partitioned, item.parameters()))
+        any(map(is_engine, item.modules()))
+        or any(map(_deepspeed_compat.is_partitioned, item.parameters()))
     )
     if needs_engine or isinstance(unwrap_optimizer(item), _optimizer_class()):
         raise UsageError(
             f"State cannot save {name}, because DeepSpeed manages its state",
-            hint=f"replace {name} with the engine that deepspeed.initialize() returns, as in State(engine=engine); the "
-            "engine includes the model, the optimizer and the scheduler",
+            hint=(
+                f"replace {name} with the engine that deepspeed.initialize() returns, as in "
+                "State(engine=engine); the engine includes the model, the optimizer and the "
+                "scheduler"
+            ),
         )
 
 
@@ -68,7 +79,10 @@ class EngineState:
         """Return the weights and the master weights that this rank owns, without gathering them."""
         if self._unsupported_feature():
             return []
-        return [*self._weights().values(), *_deepspeed_compat.master_weights(self._engine.optimizer)]
+        return [
+            *self._weights().values(),
+            *_deepspeed_compat.master_weights(self._engine.optimizer),
+        ]
 
     def optimizer_state(self) -> Any:
         """Return the optimizer's state, by the partition of the master weights that it belongs to."""
@@ -93,9 +107,12 @@ class EngineState:
         entries = engine.module.state_dict(keep_vars=True)
         return {
             "settings": self._settings(),
-            # Below stage 3, the weights are equal on all ranks. They come first, so that the ranks can share them.
+            # Below stage 3, the weights are equal on all ranks. They come first, so that the ranks
+            # can share them.
             "weights": self._weights(),
-            "module": {key: value for key, value in entries.items() if not isinstance(value, nn.Parameter)},
+            "module": {
+                key: value for key, value in entries.items() if not isinstance(value, nn.Parameter)
+            },
             "extras": module_extras.read(engine.module, gradients=False),
             "optimizer": _deepspeed_compat.read_optimizer(engine.optimizer),
             "scheduler": None if engine.lr_scheduler is None else engine.lr_scheduler.state_dict(),
@@ -104,18 +121,23 @@ class EngineState:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of :meth:`state_dict` in place. In ZeRO stage 3, this method is collective.
+        """Restore the result of :meth:`state_dict` in place.
+
+        In ZeRO stage 3, this method is collective.
 
         Raises:
             UsageError: If the engine's configuration or DeepSpeed's version is not supported.
-            ValueError: If the state was saved with other settings or another model. Nothing has been loaded then.
+            ValueError: If the state was saved with other settings or another model. Nothing has
+                been loaded then.
         """
         self._check_supported()
-        engine, weights = self._engine, self._weights()
+        engine = self._engine
+        weights = self._weights()
         self._check_matches(state, weights)
         is_partitioned = engine.zero_optimization_partition_weights()
         if is_partitioned:
-            engine.optimizer.checkpoint_event_prologue()  # Releases the gathered weights, which become stale.
+            # Releases the gathered weights, which become stale.
+            engine.optimizer.checkpoint_event_prologue()
         _deepspeed_compat.load_optimizer(engine.optimizer, state["optimizer"])
         for name, tensor in weights.items():
             tensor.copy_(state["weights"][name])
@@ -132,7 +154,10 @@ class EngineState:
             engine.set_gradient_accumulation_boundary(state["boundary"])
 
     def _weights(self) -> dict[str, torch.Tensor]:
-        return {name: _deepspeed_compat.local_weights(one) for name, one in self._engine.module.named_parameters()}
+        return {
+            name: _deepspeed_compat.local_weights(one)
+            for name, one in self._engine.module.named_parameters()
+        }
 
     def _settings(self) -> dict[str, Any]:
         """Return the settings that determine the meaning of the partitions and of the counters."""
@@ -143,28 +168,45 @@ class EngineState:
             "gradient_accumulation_steps": engine.gradient_accumulation_steps(),
             "the optimizer class": type(engine.optimizer).__name__,
             "the scheduler class": type(engine.lr_scheduler).__name__,
-            "the size of the partitions": [one.numel() for one in _deepspeed_compat.master_weights(engine.optimizer)],
+            "the size of the partitions": [
+                one.numel() for one in _deepspeed_compat.master_weights(engine.optimizer)
+            ],
         }
 
     def _check_matches(self, state: dict[str, Any], weights: dict[str, torch.Tensor]) -> None:
         for name, now in self._settings().items():
             if (before := state["settings"][name]) != now:
-                raise ValueError(f"{name} of a DeepSpeed engine cannot change, but it was {before} and is now {now}")
-        saved, live = ({(name, one.shape) for name, one in side.items()} for side in (state["weights"], weights))
+                raise ValueError(
+                    f"{name} of a DeepSpeed engine cannot change, but it was {before} and is now "
+                    f"{now}"
+                )
+        saved, live = (
+            {(name, one.shape) for name, one in side.items()}
+            for side in (state["weights"], weights)
+        )
         if different := saved ^ live:
-            raise ValueError(f"the parameter {min(different)[0]} is missing, is new, or has another shape")
+            raise ValueError(
+                f"the parameter {min(different)[0]} is missing, is new, or has another shape"
+            )
 
     def _check_supported(self) -> None:
         if feature := self._unsupported_feature():
             raise UsageError(
                 f"State cannot save a DeepSpeed engine with {feature}",
-                hint="change the configuration, or use the engine's save_checkpoint() and load_checkpoint() instead of "
-                "State; an engine that is not trained need not be declared",
+                hint=(
+                    "change the configuration, or use the engine's save_checkpoint() and "
+                    "load_checkpoint() instead of State; an engine that is not trained need not "
+                    "be declared"
+                ),
             )
         if problem := _deepspeed_compat.probe(self._engine):
             raise UsageError(
-                f"State cannot save an engine of DeepSpeed {sys.modules['deepspeed'].__version__} ({problem})",
-                hint="upgrade reknit, or install the version of DeepSpeed that docs/how-to/deepspeed.md names",
+                f"State cannot save an engine of DeepSpeed {sys.modules['deepspeed'].__version__} "
+                f"({problem})",
+                hint=(
+                    "upgrade reknit, or install the version of DeepSpeed that "
+                    "docs/how-to/deepspeed.md names"
+                ),
             )
 
     def _unsupported_feature(self) -> str:

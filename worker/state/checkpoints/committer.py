@@ -1,7 +1,7 @@
 """Writes and commits checkpoints, for the workers and the savers of both modes.
 
-Each writer stores its files and then a report. The first writer waits for all reports, and writes the manifest. This
-needs neither the broker nor a collective. See docs/design/checkpoints.md.
+Each writer stores its files and then a report. The first writer waits for all reports, and writes
+the manifest. This needs neither the broker nor a collective. See docs/design/checkpoints.md.
 """
 
 from __future__ import annotations
@@ -26,10 +26,22 @@ from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest, remove_directory
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
-from reknit.checkpoint.manifest import MANIFEST, Manifest, chunk_file, is_saver_checkpoint, read_manifest
+from reknit.checkpoint.manifest import (
+    MANIFEST,
+    Manifest,
+    chunk_file,
+    is_saver_checkpoint,
+    read_manifest,
+)
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
-from reknit.checkpoint.reports import Report, list_reports, read_report, remove_reports, write_report
+from reknit.checkpoint.reports import (
+    Report,
+    list_reports,
+    read_report,
+    remove_reports,
+    write_report,
+)
 from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.storage import StoragePath, exists
 from reknit.config.child_process_env import RunContext
@@ -42,8 +54,10 @@ from .writer import MAX_OBJECT_BYTES, MAX_THREADS, Writer, map_concurrently
 _MIN_POLL_INTERVAL = 0.01
 _MAX_POLL_INTERVAL = 1.0
 _POLL_BACKOFF = 1.3
-_BLOCKED_TIMEOUT = 60.0  # Seconds that an operation gets both before and after a probe of the storage.
-_UPLOAD_TIMEOUT = 3600.0  # An upload shows no progress until it is complete, and all writers may share one link.
+# Seconds that an operation gets both before and after a probe of the storage.
+_BLOCKED_TIMEOUT = 60.0
+# An upload shows no progress until it is complete, and all writers may share one link.
+_UPLOAD_TIMEOUT = 3600.0
 _PROGRESS_INTERVAL = 30.0  # Seconds between two listings of the other writers' files.
 _REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
 _log = log.get("checkpoint")
@@ -56,7 +70,8 @@ class _Cancelled(Exception):
 class Committer:
     """Saves this process's share of each checkpoint, in order. No method blocks on the storage.
 
-    Each checkpoint has its own thread, so a cancelled one that hangs in the file system does not delay the next.
+    Each checkpoint has its own thread, so a cancelled one that hangs in the file system does not
+    delay the next.
 
     Args:
         name: This process's name among the writers.
@@ -102,8 +117,10 @@ class Committer:
         self._announce = announce
         self._event_log = event_log
         self._changed = threading.Condition()
-        self._was_blocked = False  # Whether a blocked operation has failed a checkpoint since the latest success.
-        # A slower writer may still be working on the previous checkpoint when this one waits for the final one.
+        # Whether a blocked operation has failed a checkpoint since the latest success.
+        self._was_blocked = False
+        # A slower writer may still be working on the previous checkpoint when this one waits for
+        # the final one.
         self._recent_paths: collections.deque[StoragePath] = collections.deque(maxlen=2)
 
     def start(self, pending: PendingCheckpoint) -> None:
@@ -114,7 +131,8 @@ class Committer:
             self.unfinished = (*earlier, pending)
             self._recent_paths.append(self._path(pending))
         in_background(lambda: self._run(pending, earlier))
-        # The client of an object store has its own timeouts, and no checkpoint waits for that of a saver.
+        # The client of an object store has its own timeouts, and no checkpoint waits for that of a
+        # saver.
         if self.writer.uploads is None and not is_saver_checkpoint(pending.checkpoint):
             in_background(lambda: self._fail_if_blocked(pending))
 
@@ -131,14 +149,20 @@ class Committer:
             self._changed.notify_all()
 
     def cancel(self, pending: PendingCheckpoint) -> None:
-        """Give up a checkpoint, so that its memory can be reused. A commit in progress continues, without retries."""
+        """Give up a checkpoint, so that its memory can be reused.
+
+        A commit in progress continues, without retries.
+        """
         with self._changed:
             pending.is_final = False
             if pending.stage is not Stage.COMMITTING:
                 self._end(pending)
 
     def cancel_superseded(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
-        """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage. Return the rest."""
+        """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage.
+
+        Return the rest.
+        """
         goal = self._context.keep_best
         values = [(pending.evaluation or {}).get(metric_of(goal)) for pending in queue]
         superseded = [queue[position] for position in schedule.superseded(values, goal)]
@@ -150,7 +174,12 @@ class Committer:
         """Announce a failure, and discard the checkpoint unless it is final."""
         if reason != pending.error:
             self._announce(
-                CheckpointFailed(checkpoint=pending.checkpoint, reason=reason, step=pending.step, worker=self.name)
+                CheckpointFailed(
+                    checkpoint=pending.checkpoint,
+                    reason=reason,
+                    step=pending.step,
+                    worker=self.name,
+                )
             )
         with self._changed:
             pending.error = reason
@@ -186,7 +215,9 @@ class Committer:
 
     def seconds_until_outage(self) -> float:
         """Return for how much longer a process that needs a checkpoint waits if the storage makes no progress."""
-        return self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT - time.monotonic()
+        return (
+            self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT - time.monotonic()
+        )
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Wait until a condition on the pending checkpoints holds, and return False after the timeout."""
@@ -206,7 +237,9 @@ class Committer:
                 continue
             if self.writer.can_write_chunk() and self._stays_busy(pending, since):
                 self._was_blocked = True
-                self._fail(pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive")
+                self._fail(
+                    pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive"
+                )
                 return
 
     def _stays_busy(self, pending: PendingCheckpoint, since: float | None) -> bool:
@@ -230,7 +263,11 @@ class Committer:
                 if pending.is_final:
                     self._fail(pending, str(error))
                 else:  # The run has a later checkpoint, so an alert would be misleading.
-                    _log.warning("dropped a delayed checkpoint", checkpoint=pending.checkpoint, reason=str(error))
+                    _log.warning(
+                        "dropped a delayed checkpoint",
+                        checkpoint=pending.checkpoint,
+                        reason=str(error),
+                    )
                 break
             except Exception as error:  # noqa: BLE001 - Later checkpoints would otherwise wait for this one forever.
                 if pending.has_ended:
@@ -259,7 +296,10 @@ class Committer:
             pending.is_committed = self._poll(pending, lambda: has_manifest(path))
 
     def _store(self, pending: PendingCheckpoint) -> None:
-        """Store this process's files and its report. A retry continues where the previous attempt has failed."""
+        """Store this process's files and its report.
+
+        A retry continues where the previous attempt has failed.
+        """
         report = self._write(pending)
         if not pending.is_final:
             pending.shares = ()
@@ -278,19 +318,24 @@ class Committer:
 
     def _write(self, pending: PendingCheckpoint) -> Report:
         def on_piece(piece: str) -> None:
-            # The memory may change after a cancellation, so such a file must never get its final name.
+            # The memory may change after a cancellation, so such a file must never get its final
+            # name.
             if pending.has_ended:
                 raise _Cancelled
             self._record_progress(pending, f"wrote {piece}")
 
         directory = self.writer.root / pending.directory
-        pending.files = {number: one for number, one in pending.files.items() if exists(directory / one.file)}
+        pending.files = {
+            number: one for number, one in pending.files.items() if exists(directory / one.file)
+        }
         shares = list(pending.shares)
         files = {number: data for share in shares for number, data in share.files.items()}
         pending.assigned_files = list(files)
         missing = {number: data for number, data in files.items() if number not in pending.files}
         if shares:  # A cancellation removes them.
-            with closing(self.writer.write(pending.directory, missing, pending.synced, on_piece)) as written:
+            with closing(
+                self.writer.write(pending.directory, missing, pending.synced, on_piece)
+            ) as written:
                 for stored in written:
                     pending.files[stored.number] = stored
                     self._record_progress(pending, f"synced {stored.file}")
@@ -317,7 +362,10 @@ class Committer:
         commit_locally(context.checkpoint_dir, draft)
 
     def _poll(self, pending: PendingCheckpoint, is_complete: Callable[[], bool]) -> bool:
-        """Wait for other writers. Return False if `is_complete` is still false after they have finished."""
+        """Wait for other writers.
+
+        Return False if `is_complete` is still false after they have finished.
+        """
         interval = _MIN_POLL_INTERVAL
         listed_at = time.monotonic()
         while True:
@@ -345,7 +393,9 @@ class Committer:
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
         reports = {}
-        for report in map_concurrently(pending.writers, partial(read_report, path), _REPORT_READERS):
+        for report in map_concurrently(
+            pending.writers, partial(read_report, path), _REPORT_READERS
+        ):
             if report is not None:
                 reports[report.writer] = report
                 self._record_progress(pending, f"read the report of {report.writer}")
@@ -353,7 +403,10 @@ class Committer:
         if missing:
             raise CheckpointError(
                 f"the share of {format_names(missing, 4)} is not visible in {path} on this machine",
-                hint="unless a writer has failed or left, check that all nodes see the same checkpoint directory",
+                hint=(
+                    "unless a writer has failed or left, check that all nodes see the same "
+                    "checkpoint directory"
+                ),
             )
         return list(reports.values())
 
@@ -362,17 +415,25 @@ class Committer:
         path = self._path(pending)
         reports = self._read_reports(pending, path)
         draft = pending.draft(
-            reports, self._find_parent(pending), job=context.job, run=context.run, goal=context.keep_best
+            reports,
+            self._find_parent(pending),
+            job=context.job,
+            run=context.run,
+            goal=context.keep_best,
         )
         self._advance(pending, Stage.COMMITTING)
         manifest = commit(
-            self._root, draft, self._event_log(), lambda name: self._record_progress(pending, f"checked {name}")
+            self._root,
+            draft,
+            self._event_log(),
+            lambda name: self._record_progress(pending, f"checked {name}"),
         )
         _withdraw_if_incomplete(path, manifest)
         if pending.has_ended:  # The commit was blocked, and later ones may have overtaken it.
             raise _Cancelled
         if self.writer.uploads is not None:
-            with suppress(OSError):  # The store has the checkpoint, whatever is wrong with the local copy.
+            # The store has the checkpoint, whatever is wrong with the local copy.
+            with suppress(OSError):
                 mark_uploaded(context.checkpoint_dir, manifest)
         self.parent = manifest
         pending.is_committed = True
@@ -398,8 +459,14 @@ class Committer:
             if self.parent is None and context.resume:
                 raise  # Retention needs the link to the resumed run.
             return self.parent  # One unreadable checkpoint must not prevent all commits.
-        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-        manifests = [item.manifest for item in usable if item.manifest and item.path.name != pending.directory]
+        usable = candidates(
+            listed, run=context.run, resume=context.resume, after=context.resume_run
+        )
+        manifests = [
+            item.manifest
+            for item in usable
+            if item.manifest and item.path.name != pending.directory
+        ]
         for manifest in manifests:
             if manifest.run == context.run or manifest.checkpoint == self.resumed_from:
                 return manifest
@@ -423,7 +490,12 @@ class Committer:
     def _path(self, pending: PendingCheckpoint) -> StoragePath:
         return self._root / self._context.job / pending.directory
 
-    def _wait(self, pending: PendingCheckpoint, condition: Callable[[], bool], timeout: float | None = None) -> None:
+    def _wait(
+        self,
+        pending: PendingCheckpoint,
+        condition: Callable[[], bool],
+        timeout: float | None = None,
+    ) -> None:
         pending.busy_since = None
         self.wait_for(lambda: pending.has_ended or condition(), timeout)
         pending.busy_since = time.monotonic()
@@ -455,7 +527,10 @@ class Committer:
         if isinstance(error, ReknitError):
             return f"{error}; {error.hint}" if error.hint else str(error)
         if isinstance(error, OSError):
-            return f"{self.name} cannot write to {self.writer.root / pending.directory}: {error.strerror or error}"
+            return (
+                f"{self.name} cannot write to {self.writer.root / pending.directory}: "
+                f"{error.strerror or error}"
+            )
         _log.error("failed to save a checkpoint", checkpoint=pending.checkpoint, exc_info=error)
         return f"{self.name}: {error!r}"
 

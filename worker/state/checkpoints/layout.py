@@ -29,14 +29,24 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
         description: The state.
         names: The names of those entries that must not have the path of their tensor, by index.
     """
-    entries, tensors, total = [], [], 0
+    entries = []
+    tensors = []
+    total = 0
     for index, stored in enumerate(description.tensors):
         if stored.sharded_like:
             raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
-        entries.append(Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size))
-        tensors.append(SavedTensor((), ((index, ()),), stored.device, stored.declared_index, stored.device_offset))
+        entries.append(
+            Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size)
+        )
+        tensors.append(
+            SavedTensor(
+                (), ((index, ()),), stored.device, stored.declared_index, stored.device_offset
+            )
+        )
         total = aligned(total + stored.size)
-    return Layout(entries=tuple(entries), skeleton=encode_skeleton(description, tensors), total=total)
+    return Layout(
+        entries=tuple(entries), skeleton=encode_skeleton(description, tensors), total=total
+    )
 
 
 class FlatState:
@@ -46,7 +56,8 @@ class FlatState:
         skeleton: The decoded skeleton of ``layout``.
         layout: The position of each tensor.
         data: The bytes of the state, or a function that reads them.
-        has_accelerator: If false, tensors stay on the CPU even if they were saved from an accelerator.
+        has_accelerator: If false, tensors stay on the CPU even if they were saved from an
+            accelerator.
     """
 
     resized = False
@@ -63,7 +74,9 @@ class FlatState:
         layout.check()
         self._data = data if callable(data) else memoryview(data).cast("B")
         if isinstance(self._data, memoryview) and len(self._data) < layout.total:
-            raise StateError(f"the buffer has {len(self._data)} bytes, but the state needs {layout.total}")
+            raise StateError(
+                f"the buffer has {len(self._data)} bytes, but the state needs {layout.total}"
+            )
         self._buffer = np.empty(_PIECE_BYTES, np.uint8).data
         entries = [layout.entries[saved.shards[0][0]] for saved in skeleton.tensors]
         tensors = tuple(
@@ -79,7 +92,9 @@ class FlatState:
             )
             for saved, entry in zip(skeleton.tensors, entries, strict=True)
         )
-        self.description = Description(tensors=tensors, items=skeleton.items, optimizers=skeleton.optimizers)
+        self.description = Description(
+            tensors=tensors, items=skeleton.items, optimizers=skeleton.optimizers
+        )
 
     def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
         """Copy a saved tensor into a tensor of the same global shape, which may be sharded."""
@@ -89,7 +104,11 @@ class FlatState:
         for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
             size = block.numel * dtype.itemsize
             if block.intersect(wanted).numel:
-                piece = torch.frombuffer(self._read(offset, size), dtype=torch.uint8).view(dtype).view(block.shape)
+                piece = (
+                    torch.frombuffer(self._read(offset, size), dtype=torch.uint8)
+                    .view(dtype)
+                    .view(block.shape)
+                )
                 dtensors.copy_overlap(dtensors.local(target), wanted, piece, block)
             offset += size
 

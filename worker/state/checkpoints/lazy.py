@@ -25,7 +25,8 @@ class LazyCheckpoint:
 
     Attributes:
         description: The state of rank 0.
-        has_all_parameters: False if a sharded model also has plain parameters that differ between ranks.
+        has_all_parameters: False if a sharded model also has plain parameters that differ between
+            ranks.
 
     Raises:
         CheckpointError: If a file is missing or damaged.
@@ -40,13 +41,18 @@ class LazyCheckpoint:
         else:
             reader = CheckpointReader(path)
             layout = reader.index.layout
-            self._saved = FlatState(read_skeleton(layout), layout, reader.read, has_accelerator=False)
+            self._saved = FlatState(
+                read_skeleton(layout), layout, reader.read, has_accelerator=False
+            )
             is_replicated = True
         self.description = self._saved.description
         self.has_all_parameters = is_replicated or not self.description.has_shards
         if not self.has_all_parameters:
-            # The digests also cover optimizer states, so only the complete index shows whether parameters differ.
-            self.has_all_parameters = read_skeleton(CheckpointReader(path).index.layout).has_all_parameters
+            # The digests also cover optimizer states, so only the complete index shows whether
+            # parameters differ.
+            self.has_all_parameters = read_skeleton(
+                CheckpointReader(path).index.layout
+            ).has_all_parameters
         self._placeholders: dict[int, torch.Tensor] = {}
         self._stored: dict[int, StoredTensor] = {}  # By the ID of a placeholder.
 
@@ -54,8 +60,13 @@ class LazyCheckpoint:
     def state_dict(self, name: str) -> Any:
         """Return the state of an item, in which each tensor is a placeholder on the meta device."""
         coded = self.description.items[name][1]
-        arrays = {leaf[-1] for _, leaf in leaves(coded, "") if isinstance(leaf, list) and leaf[0] == "N"}
-        return decode(coded, lambda i: self.read(self._placeholder(i)) if i in arrays else self._placeholder(i))
+        arrays = {
+            leaf[-1] for _, leaf in leaves(coded, "") if isinstance(leaf, list) and leaf[0] == "N"
+        }
+        return decode(
+            coded,
+            lambda i: self.read(self._placeholder(i)) if i in arrays else self._placeholder(i),
+        )
 
     def read(self, placeholder: torch.Tensor) -> torch.Tensor:
         """Return the whole tensor that a placeholder stands for."""
@@ -66,7 +77,8 @@ class LazyCheckpoint:
     def copy(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         """Copy the data of each pair's placeholder into its tensor, which may be a DTensor.
 
-        The tensors are read in their stored order, and each rank reads only what overlaps its shards.
+        The tensors are read in their stored order, and each rank reads only what overlaps its
+        shards.
         """
         copies = [(self._stored[id(placeholder)], target) for target, placeholder in pairs]
         for stored, target in sorted(copies, key=lambda one: (one[0].segment, one[0].offset)):
@@ -75,7 +87,9 @@ class LazyCheckpoint:
     def _placeholder(self, index: int) -> torch.Tensor:
         if index not in self._placeholders:
             stored = self.description.tensors[index]
-            tensor = torch.empty(stored.global_shape or stored.shape, dtype=parse_dtype(stored.dtype), device="meta")
+            tensor = torch.empty(
+                stored.global_shape or stored.shape, dtype=parse_dtype(stored.dtype), device="meta"
+            )
             self._placeholders[index] = tensor
             self._stored[id(tensor)] = stored
         return self._placeholders[index]

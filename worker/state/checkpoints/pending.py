@@ -64,13 +64,18 @@ class PendingCheckpoint:
     stage: Stage = Stage.WRITING
     start_time: float = 0.0
     assigned_files: Sequence[int] = ()
-    files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)  # This process's files on a disk.
+    # This process's files on a disk.
+    files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
     synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)  # See `Writer.write`.
     observed: dict[str, tuple[int, int]] = dataclasses.field(default_factory=dict)
-    """For each directory, the most progress that was seen: the complete files, and the bytes in incomplete files."""
+    """For each directory, the most progress that was seen: the complete files, and the bytes in
+    incomplete files.
+    """
     uploaded: set[str] = dataclasses.field(default_factory=set)
-    operations: set[str] = dataclasses.field(default_factory=set)  # Those that have counted as progress.
-    busy_since: float | None = None  # The start of the current storage operation, or None while its thread waits.
+    # Those that have counted as progress.
+    operations: set[str] = dataclasses.field(default_factory=set)
+    # The start of the current storage operation, or None while its thread waits.
+    busy_since: float | None = None
     expects_reports: bool = True
     error: str | None = None  # The latest failure.
     is_committed: bool = False
@@ -94,12 +99,18 @@ class PendingCheckpoint:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None
 
-    def draft(self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str) -> Manifest:
-        """Return the manifest for the reports of all writers. Raise `CheckpointError` if their states differ."""
+    def draft(
+        self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str
+    ) -> Manifest:
+        """Return the manifest for the reports of all writers.
+
+        Raise `CheckpointError` if their states differ.
+        """
         for report in reports:
             if report.fingerprint != self.fingerprint:
                 raise CheckpointError(
-                    f"the steps or tensor sizes on {report.writer} differ from those on the other workers",
+                    f"the steps or tensor sizes on {report.writer} differ from those on the other "
+                    "workers",
                     hint="do not store per-worker data in the State",
                 )
         return draft_manifest(

@@ -1,7 +1,7 @@
 """Writes the in-memory snapshots of restart mode to storage.
 
-Each rank passes its part to a `Committer`. This module adds what the ranks must agree on: which checkpoints are queued,
-and for how long they wait. See "Storage outages" in docs/design/state.md.
+Each rank passes its part to a `Committer`. This module adds what the ranks must agree on: which
+checkpoints are queued, and for how long they wait. See "Storage outages" in docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -49,13 +49,18 @@ from .writer import MAX_THREADS
 
 T = TypeVar("T")
 
-_POLL_INTERVAL = 0.25  # Seconds between the collectives in which waiting ranks compare their progress.
-_COMMIT_TIMEOUT = 30.0  # Seconds by which a checkpoint in progress may delay the alert about a loss spike.
-_FAILED_EXIT_TIMEOUT = 1.0  # Seconds by which a commit may delay the exit of a script that has failed.
+# Seconds between the collectives in which waiting ranks compare their progress.
+_POLL_INTERVAL = 0.25
+# Seconds by which a checkpoint in progress may delay the alert about a loss spike.
+_COMMIT_TIMEOUT = 30.0
+# Seconds by which a commit may delay the exit of a script that has failed.
+_FAILED_EXIT_TIMEOUT = 1.0
 
 
 class Checkpoints:
-    """The checkpoints of one run. The methods that find, start or finish a checkpoint are collective.
+    """The checkpoints of one run.
+
+    The methods that find, start or finish a checkpoint are collective.
 
     Args:
         announced: The generation and step of the run's latest checkpoint in the event log.
@@ -74,7 +79,9 @@ class Checkpoints:
     ) -> None:
         self.event_log = event_log
         """The event log on whose behalf rank 0 commits. See :func:`commit`."""
-        self._group, self._agent, self._context = group, agent, context
+        self._group = group
+        self._agent = agent
+        self._context = context
         self._announced = announced
         self._committer = Committer(
             f"rank{group.rank}",
@@ -84,11 +91,15 @@ class Checkpoints:
             local_writers=int(os.environ["LOCAL_WORLD_SIZE"]),
             threads=MAX_THREADS * local_ranks,
         )
-        self._queue: dict[PendingCheckpoint, SnapshotId] = {}  # Those that some rank may be writing, oldest first.
-        self._concluded: PendingCheckpoint | None = None  # The latest one that all ranks have finished writing.
+        # Those that some rank may be writing, oldest first.
+        self._queue: dict[PendingCheckpoint, SnapshotId] = {}
+        # The latest one that all ranks have finished writing.
+        self._concluded: PendingCheckpoint | None = None
         self._newest: PendingCheckpoint | None = None
-        self._result: PendingCheckpoint | None = None  # The checkpoint after a loop, until the script trains again.
-        # The checkpoints at the ends of trainings. Later checkpoints require them, so they are never given up.
+        # The checkpoint after a loop, until the script trains again.
+        self._result: PendingCheckpoint | None = None
+        # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
+        # never given up.
         self._final: dict[PendingCheckpoint, SnapshotId] = {}
         self._result_lock = threading.Lock()
         self._started_at = time.monotonic()  # When the latest checkpoint was started or concluded.
@@ -99,18 +110,28 @@ class Checkpoints:
 
     @property
     def has_pending(self) -> bool:
-        """Whether a checkpoint has been started, but not concluded. The value is the same on all ranks."""
+        """Whether a checkpoint has been started, but not concluded.
+
+        The value is the same on all ranks.
+        """
         return bool(self._queue)
 
     @property
     def snapshots_in_use(self) -> set[SnapshotId]:
         """The snapshots from whose memory this rank may still be writing files."""
-        return {snapshot for pending, snapshot in (self._queue | self._final).items() if pending.shares}
+        return {
+            snapshot for pending, snapshot in (self._queue | self._final).items() if pending.shares
+        }
 
     @property
     def unsaved_final_bytes(self) -> int:
         """The memory that this rank holds for final checkpoints that the storage has not accepted yet."""
-        return sum(len(data) for pending in self._final for share in pending.shares for data in share.files.values())
+        return sum(
+            len(data)
+            for pending in self._final
+            for share in pending.shares
+            for data in share.files.values()
+        )
 
     @property
     def newest_directory(self) -> str:
@@ -121,7 +142,9 @@ class Checkpoints:
     def _latest(self, listed: Sequence[Listed]) -> Manifest | None:
         """Return the manifest of the latest checkpoint that this run may resume from, and make it the parent."""
         context = self._context
-        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
+        usable = candidates(
+            listed, run=context.run, resume=context.resume, after=context.resume_run
+        )
         manifest = next((item.manifest for item in usable if not item.problem), None)
         self._committer.parent = manifest
         return manifest
@@ -132,22 +155,35 @@ class Checkpoints:
         Without a checkpoint, the step is 0 and the age is infinite.
         """
         latest = self._listed
-        ours = (latest.step, max(0.0, time.time() - latest.created)) if latest is not None else (0, math.inf)
+        ours = (
+            (latest.step, max(0.0, time.time() - latest.created))
+            if latest is not None
+            else (0, math.inf)
+        )
         step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
         return int(step), age
 
     def latest_step_up_to(self, step: int) -> int | None:
-        """Return the step of the latest checkpoint up to ``step``, or None. Any thread of one rank may call this.
+        """Return the step of the latest checkpoint up to ``step``, or None.
+
+        Any thread of one rank may call this.
 
         Raises:
-            StoreUnreachable: If the storage is unavailable, or is still writing the only such checkpoint.
+            StoreUnreachable: If the storage is unavailable, or is still writing the only such
+                checkpoint.
         """
         context = self._context
         awaited = [pending for pending in self._committer.unfinished if pending.step <= step]
-        have_ended = self._committer.wait_for(lambda: all(one.has_ended for one in awaited), _COMMIT_TIMEOUT)
+        have_ended = self._committer.wait_for(
+            lambda: all(one.has_ended for one in awaited), _COMMIT_TIMEOUT
+        )
         listed = list_within(context.checkpoint_dir, context.job)
-        usable = candidates(listed, run=context.run, resume=context.resume, after=context.resume_run)
-        found = latest_up_to([item.manifest for item in usable if item.manifest and not item.problem], step)
+        usable = candidates(
+            listed, run=context.run, resume=context.resume, after=context.resume_run
+        )
+        found = latest_up_to(
+            [item.manifest for item in usable if item.manifest and not item.problem], step
+        )
         if found is not None:
             return found.step
         is_outcome_known = have_ended and self._group.rank == 0  # Only rank 0 waits for the commit.
@@ -156,7 +192,10 @@ class Checkpoints:
         return None
 
     def latest_position(self) -> Position | None:
-        """Return the position of this run's latest checkpoint. If the storage is unavailable, the event log decides."""
+        """Return the position of this run's latest checkpoint.
+
+        If the storage is unavailable, the event log decides.
+        """
         context = self._context
         position = None
         if self._group.rank == 0:
@@ -174,7 +213,8 @@ class Checkpoints:
         """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
 
         Args:
-            read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is damaged.
+            read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is
+                damaged.
 
         Raises:
             CheckpointError: If all checkpoints are damaged, or only some ranks find one.
@@ -210,12 +250,17 @@ class Checkpoints:
         after_failure: bool = False,
         evaluation: Mapping[str, float] | None = None,
     ) -> None:
-        """Start to write a snapshot as a checkpoint in the background. Each part must be passed by exactly one rank.
+        """Start to write a snapshot as a checkpoint in the background.
+
+        Each part must be passed by exactly one rank.
 
         Args:
-            written: The parts that this rank writes. They must not change while they are in :attr:`snapshots_in_use`.
-            saver: See :func:`checkpoint_id`. Such a checkpoint is not committed before :meth:`finish`.
-            after_failure: Whether the job is failing, so that the checkpoint must not displace older ones.
+            written: The parts that this rank writes. They must not change while they are in
+                :attr:`snapshots_in_use`.
+            saver: See :func:`checkpoint_id`. Such a checkpoint is not committed before
+                :meth:`finish`.
+            after_failure: Whether the job is failing, so that the checkpoint must not displace
+                older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
         ours = self._committer.name, [one.part for one in written]
@@ -251,18 +296,27 @@ class Checkpoints:
         self._committer.start(pending)
 
     def _divide(self, parts: Sequence[Part], written: Sequence[WrittenPart]) -> list[Share]:
-        """Return this rank's files. The chunks hold the parts in rank order, and the index holds their headers."""
+        """Return this rank's files.
+
+        The chunks hold the parts in rank order, and the index holds their headers.
+        """
         chunk_bytes = self._committer.writer.chunk_bytes
-        counts = {size: chunk_count(size, chunk_bytes(size)) for size in {part.size for part in parts}}
+        counts = {
+            size: chunk_count(size, chunk_bytes(size)) for size in {part.size for part in parts}
+        }
         first_numbers = [0, *itertools.accumulate(counts[part.size] for part in parts)]
         shares = []
         for one in written:
             data = one.data.data[: one.part.size]
             size = chunk_bytes(len(data))
             chunks = [data[at : at + size] for at in range(0, len(data), size)]
-            shares.append(Share(dict(enumerate(chunks, first_numbers[one.part.rank])), one.is_finite))
+            shares.append(
+                Share(dict(enumerate(chunks, first_numbers[one.part.rank])), one.is_finite)
+            )
         if self._group.rank == 0:
-            shares.append(Share({INDEX_NUMBER: memoryview(msgpack_codec.encode(parts))}, lambda: True))
+            shares.append(
+                Share({INDEX_NUMBER: memoryview(msgpack_codec.encode(parts))}, lambda: True)
+            )
         return shares
 
     def create_record(self) -> CheckpointRecord:
@@ -286,7 +340,10 @@ class Checkpoints:
             del self._queue[pending]
 
     def cancel(self) -> None:
-        """Give up the checkpoints that are neither final nor being committed. All ranks must call this method."""
+        """Give up the checkpoints that are neither final nor being committed.
+
+        All ranks must call this method.
+        """
         for pending in [pending for pending in reversed(self._queue) if pending not in self._final]:
             del self._queue[pending]
             self._committer.cancel(pending)
@@ -298,7 +355,10 @@ class Checkpoints:
         """
 
         def is_written() -> bool:
-            return not any(one.is_before(Stage.REPORTED if one.is_verified else Stage.STORED) for one in self._queue)
+            return not any(
+                one.is_before(Stage.REPORTED if one.is_verified else Stage.STORED)
+                for one in self._queue
+            )
 
         if seconds is not None:
             self._committer.wait_for(is_written, seconds)
@@ -315,20 +375,29 @@ class Checkpoints:
         return oldest is not None and oldest.is_before(Stage.REPORTED)
 
     def warn_if_slow(self) -> None:
-        """Warn once if a checkpoint has outlasted the grace period. Call this only while a rank :meth:`is_writing`."""
+        """Warn once if a checkpoint has outlasted the grace period.
+
+        Call this only while a rank :meth:`is_writing`.
+        """
         oldest = next(iter(self._queue), None)
         grace = self._context.grace
-        if oldest is not None and not self._has_exceeded_grace and time.monotonic() - oldest.start_time > grace:
+        if (
+            oldest is not None
+            and not self._has_exceeded_grace
+            and time.monotonic() - oldest.start_time > grace
+        ):
             self._has_exceeded_grace = True
             self._group.report(
-                f"warning: the checkpoint of step {oldest.step} is taking longer than --grace ({grace:g} s), so a stop "
-                "or preemption could not save; check the storage, or raise --grace and your scheduler's grace period"
+                f"warning: the checkpoint of step {oldest.step} is taking longer than --grace "
+                f"({grace:g} s), so a stop or preemption could not save; check the storage, or "
+                "raise --grace and your scheduler's grace period"
             )
 
     def conclude_oldest(self) -> None:
         """Remove the oldest checkpoint from the queue, once no rank :meth:`is_writing`.
 
-        A commit does not wait for this call, but rank 0 learns from it that a missing report will never arrive.
+        A commit does not wait for this call, but rank 0 learns from it that a missing report will
+        never arrive.
         """
         previous = self._concluded
         pending = next(iter(self._queue))
@@ -337,9 +406,14 @@ class Checkpoints:
         self._started_at = time.monotonic()
         self._committer.progress_at = self._started_at
         self._has_stalled = False
-        # Only rank 0 knows whether a commit has failed. The service would keep the files until another one succeeds.
-        is_abandoned = self._group.rank == 0 and previous is not None and previous.has_ended_uncommitted
-        has_failed, discards_previous = self._group.maximum([pending.error is not None, is_abandoned])
+        # Only rank 0 knows whether a commit has failed. The service would keep the files until
+        # another one succeeds.
+        is_abandoned = (
+            self._group.rank == 0 and previous is not None and previous.has_ended_uncommitted
+        )
+        has_failed, discards_previous = self._group.maximum(
+            [pending.error is not None, is_abandoned]
+        )
         if previous is not None and discards_previous:
             self._committer.discard(previous)
         if not has_failed:
@@ -357,7 +431,11 @@ class Checkpoints:
         while self._newest is not None:
             pause = self._committer.upload_allowance() if wait is Wait.THROUGH_OUTAGE else 0.0
             now = time.monotonic()
-            ours = self.is_writing(), now - self._started_at, self._committer.progress_at + pause - now
+            ours = (
+                self.is_writing(),
+                now - self._started_at,
+                self._committer.progress_at + pause - now,
+            )
             is_writing, age, negated_idle = self._group.maximum(ours)
             if is_writing:
                 self.warn_if_slow()
@@ -365,9 +443,14 @@ class Checkpoints:
                 break
             if not is_writing:
                 self.conclude_oldest()
-            elif not schedule.keeps_waiting(wait, age=age, idle=-negated_idle, has_stalled=self._has_stalled):
+            elif not schedule.keeps_waiting(
+                wait, age=age, idle=-negated_idle, has_stalled=self._has_stalled
+            ):
                 self._has_stalled |= wait is not Wait.BRIEFLY
-                self._warn(f"checkpoints are delayed, because {self._context.checkpoint_dir} is slow or unresponsive")
+                self._warn(
+                    f"checkpoints are delayed, because {self._context.checkpoint_dir} is slow or "
+                    "unresponsive"
+                )
                 return False
             self._committer.wait_for(lambda: not self.is_writing(), _POLL_INTERVAL)
         self._has_stalled = False
@@ -384,8 +467,8 @@ class Checkpoints:
     def finish_result(self) -> bool:
         """Wait for the latest checkpoint, which is the job's result unless :meth:`continue_training` follows.
 
-        If the checkpoint stalls or fails, the ranks return to the script and keep trying in the background. Returns
-        False in that case.
+        If the checkpoint stalls or fails, the ranks return to the script and keep trying in the
+        background. Returns False in that case.
         """
         result = next(reversed(self._queue))
         self._result = result
@@ -397,7 +480,10 @@ class Checkpoints:
                 self._committer.cancel(result)
             self.continue_training()
             return True
-        self._warn("the checkpoint at the end of the loop is not saved yet, so saving continues in the background")
+        self._warn(
+            "the checkpoint at the end of the loop is not saved yet, so saving continues in the "
+            "background"
+        )
         self._report_result(result.error)
         return False
 
@@ -414,22 +500,32 @@ class Checkpoints:
         return bool(self._group.maximum([is_unshared])[0])
 
     def continue_training(self) -> None:
-        """Stop treating the checkpoint at the end of the previous loop as the job's result. This is not collective."""
+        """Stop treating the checkpoint at the end of the previous loop as the job's result.
+
+        This is not collective.
+        """
         if self._result is not None:
             self._result = None
             self._report_result()
 
     def wait_before_exit(self, exit_code: int) -> None:
-        """Give the commits and retries a bounded time to finish after the script has ended. This is not collective."""
+        """Give the commits and retries a bounded time to finish after the script has ended.
+
+        This is not collective.
+        """
         committer = self._committer
 
         def has_ended() -> bool:
-            return all(pending is None or pending.has_ended for pending in (self._concluded, self._result))
+            return all(
+                pending is None or pending.has_ended for pending in (self._concluded, self._result)
+            )
 
         committer.progress_at = time.monotonic()
         if exit_code == 0 and self._result is not None and not has_ended():
             timeout = committer.seconds_until_outage()
-            self._group.report(f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress")
+            self._group.report(
+                f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress"
+            )
         while not committer.wait_for(has_ended, _FAILED_EXIT_TIMEOUT):
             if exit_code != 0 or committer.seconds_until_outage() <= 0:
                 return
@@ -446,7 +542,9 @@ class Checkpoints:
         cause = None
         if isinstance(event, CheckpointFailed):
             cause = event.reason
-            self._group.report(f"warning: failed to write the checkpoint of step {event.step}: {cause}")
+            self._group.report(
+                f"warning: failed to write the checkpoint of step {event.step}: {cause}"
+            )
         else:
             self._warnings.clear()
         with suppress(OSError):  # A lost agent does not change the outcome.
@@ -464,5 +562,7 @@ class Checkpoints:
             if result is not None and not result.is_committed:
                 where = self._context.checkpoint_dir
                 cause = cause or "the storage is unresponsive"
-                error = f"the final checkpoint (step {result.step}) was not saved to {where}: {cause}"
+                error = (
+                    f"the final checkpoint (step {result.step}) was not saved to {where}: {cause}"
+                )
             agent_channel.send(self._agent, agent_channel.ResultChanged(error))

@@ -20,7 +20,9 @@ _READ_BYTES = 16 * 1024 * 1024  # Each read has its own timeout.
 
 
 class CheckpointSource:
-    """Reads a checkpoint of restart mode. Files in an object store are downloaded when they are first needed.
+    """Reads a checkpoint of restart mode.
+
+    Files in an object store are downloaded when they are first needed.
 
     Raises:
         CheckpointError: If the manifest is damaged, or if the checkpoint was written in ring mode.
@@ -34,20 +36,26 @@ class CheckpointSource:
         self.manifest = self._data.manifest
         if not self.manifest.has_parts:
             raise CheckpointError(
-                f"{path.name} was written in ring mode; pass it to --init-from to start a new run from it"
+                f"{path.name} was written in ring mode; pass it to --init-from to start a new run "
+                "from it"
             )
         index = call_with_retries(self._data.read_index_file, path)
         self.parts: Sequence[Part] = msgpack_codec.decode(index, list[Part])
         self._starts = [0, *itertools.accumulate(part.size for part in self.parts)]
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:  # noqa: ARG002
-        """Return a byte range of a rank's part. Raises ``CheckpointError`` if a file is missing or truncated."""
+        """Return a byte range of a rank's part.
+
+        Raises ``CheckpointError`` if a file is missing or truncated.
+        """
         data = np.empty(size, np.uint8)
         has_tensors = offset < self.parts[rank].description_offset
         read = functools.partial(self._data.read_unverified, download=has_tensors)
         start = self._starts[rank] + offset
         for at in range(0, size, _READ_BYTES):
-            call_with_retries(functools.partial(read, start + at, data.data[at : at + _READ_BYTES]), self._path)
+            call_with_retries(
+                functools.partial(read, start + at, data.data[at : at + _READ_BYTES]), self._path
+            )
         return data
 
     def close(self) -> None:

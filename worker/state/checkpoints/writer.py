@@ -30,10 +30,12 @@ from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 MAX_THREADS = 4
-MAX_OBJECT_BYTES = 64 * 1024 * 1024  # An upload is held in memory, and is repeated as a whole after an error.
+# An upload is held in memory, and is repeated as a whole after an error.
+MAX_OBJECT_BYTES = 64 * 1024 * 1024
 _MIN_CHUNK_BYTES = 16 * 1024 * 1024
 _FILES_PER_WRITER = 2  # One file is hashed while the other waits for the disk.
-_OBJECTS_PER_WRITER = 4 * MAX_THREADS  # The uploads in progress then hold a quarter of a writer's data in memory.
+# The uploads in progress then hold a quarter of a writer's data in memory.
+_OBJECTS_PER_WRITER = 4 * MAX_THREADS
 
 
 class Writer:
@@ -49,10 +51,12 @@ class Writer:
         worker: str,  # It is part of the file names, so that two writers never use the same file.
         *,
         job: str,
-        checkpoint_dir: Path | str,  # The directory or URL that contains the checkpoints of all jobs.
+        # The directory or URL that contains the checkpoints of all jobs.
+        checkpoint_dir: Path | str,
         keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
         upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
-        threads: int = MAX_THREADS,  # Number of files that are written or uploaded at the same time.
+        # Number of files that are written or uploaded at the same time.
+        threads: int = MAX_THREADS,
     ) -> None:
         address = str(checkpoint_dir)
         self.root = local_directory(checkpoint_dir) / job
@@ -63,7 +67,10 @@ class Writer:
         self._threads = threads
 
     def chunk_bytes(self, total: int, writers: int = 1) -> int:
-        """Return the size of the chunks into which ``writers`` divide ``total`` bytes. The last one may be smaller."""
+        """Return the size of the chunks into which ``writers`` divide ``total`` bytes.
+
+        The last one may be smaller.
+        """
         if self.uploads is None:
             size = total / (writers * _FILES_PER_WRITER)
         else:
@@ -83,8 +90,10 @@ class Writer:
         Args:
             name: The name of the checkpoint's directory.
             files: The data of each file, by number.
-            synced: Records the progress within each chunk, from which a retry with the same dictionary continues.
-            on_piece: Receives a name for each piece of a file that has been written. An exception discards the file.
+            synced: Records the progress within each chunk, from which a retry with the same
+                dictionary continues.
+            on_piece: Receives a name for each piece of a file that has been written. An exception
+                discards the file.
         """
         directory = self.root / name
         if self.uploads is None:
@@ -113,7 +122,10 @@ class Writer:
         yield from map_concurrently(list(files), write_file, self._threads)
 
     def can_write_chunk(self) -> bool:
-        """Return whether the disk stores as much new data as a writer syncs at a time. This blocks during an outage."""
+        """Return whether the disk stores as much new data as a writer syncs at a time.
+
+        This blocks during an outage.
+        """
         try:
             with tempfile.TemporaryFile(dir=self.root, prefix=".probe-") as file:
                 file.write(os.urandom(SYNC_BYTES))
@@ -124,12 +136,19 @@ class Writer:
         return True
 
 
-def flat_files(snapshot: Snapshot, numbers: Iterable[int], chunk_bytes: int) -> dict[int, memoryview]:
-    """Return the data of some files of a checkpoint of ring mode. The snapshot must contain those chunks."""
+def flat_files(
+    snapshot: Snapshot, numbers: Iterable[int], chunk_bytes: int
+) -> dict[int, memoryview]:
+    """Return the data of some files of a checkpoint of ring mode.
+
+    The snapshot must contain those chunks.
+    """
     files = {}
     for number in numbers:
         if number == INDEX_NUMBER:
-            files[number] = memoryview(Index(layout=snapshot.layout, script=snapshot.script).encode())
+            files[number] = memoryview(
+                Index(layout=snapshot.layout, script=snapshot.script).encode()
+            )
         else:
             first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)
             files[number] = snapshot.memory[first - snapshot.first : end - snapshot.first]
@@ -145,19 +164,23 @@ class Uploads:
         threads: The number of concurrent uploads.
     """
 
-    def __init__(self, address: str, job: str, limit: float = 0.0, threads: int = MAX_THREADS) -> None:
+    def __init__(
+        self, address: str, job: str, limit: float = 0.0, threads: int = MAX_THREADS
+    ) -> None:
         self._threads = threads
         self._job = ObjectPath.at(address) / job
         self._limit = limit
         self._lock = threading.Lock()
         self._free_at = 0.0  # The earliest time at which the next upload may start.
 
-    def send(self, directory: Path, files: Iterable[str], cancelled: Callable[[float], bool]) -> Iterator[str]:
+    def send(
+        self, directory: Path, files: Iterable[str], cancelled: Callable[[float], bool]
+    ) -> Iterator[str]:
         """Upload files from a checkpoint's directory, and yield the name of each when it is stored.
 
         Args:
-            cancelled: Waits for at most the given number of seconds, and returns whether the checkpoint was cancelled.
-                The remaining files are then skipped.
+            cancelled: Waits for at most the given number of seconds, and returns whether the
+                checkpoint was cancelled. The remaining files are then skipped.
 
         Raises:
             StoreUnreachable: If an upload fails.
@@ -188,12 +211,15 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-def map_concurrently(items: Sequence[T], work: Callable[[T], R], limit: int = MAX_THREADS) -> Generator[R, None, None]:
+def map_concurrently(
+    items: Sequence[T], work: Callable[[T], R], limit: int = MAX_THREADS
+) -> Generator[R, None, None]:
     """Apply ``work`` to the items on several threads and yield the results as they complete.
 
     Stop at the first error.
     """
-    left, done = deque(items), queue.SimpleQueue[R | BaseException]()
+    left = deque(items)
+    done = queue.SimpleQueue[R | BaseException]()
 
     def run() -> None:
         lower_thread_priority()
@@ -205,8 +231,11 @@ def map_concurrently(items: Sequence[T], work: Callable[[T], R], limit: int = MA
                 except BaseException as error:  # noqa: BLE001 - the consuming thread raises it
                     done.put(error)
 
-    # A thread pool would be joined at interpreter exit, which could hang forever on an unresponsive disk.
-    threads = [threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:limit]]
+    # A thread pool would be joined at interpreter exit, which could hang forever on an unresponsive
+    # disk.
+    threads = [
+        threading.Thread(target=run, name="checkpoint-file", daemon=True) for _ in items[:limit]
+    ]
     for thread in threads:
         thread.start()
     try:

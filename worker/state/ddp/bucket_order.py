@@ -1,10 +1,12 @@
 """Saves and restores the order of the parameters in the gradient buckets of ``DistributedDataParallel``.
 
-DDP rebuilds its buckets once, in the order in which the gradients became ready in its first synchronized backward pass.
-The order in which an all-reduce adds the ranks' values of an element depends on its position in the bucket. With three
-or more ranks, a new instance would therefore round its first step differently from the step that it repeats.
+DDP rebuilds its buckets once, in the order in which the gradients became ready in its first
+synchronized backward pass. The order in which an all-reduce adds the ranks' values of an element
+depends on its position in the bucket. With three or more ranks, a new instance would therefore
+round its first step differently from the step that it repeats.
 
-The saved buckets are given to the new instance directly. No forward or backward pass runs, so no hook is called.
+The saved buckets are given to the new instance directly. No forward or backward pass runs, so no
+hook is called.
 """
 
 from __future__ import annotations
@@ -21,9 +23,11 @@ from reknit.worker.state.declared.items import Items
 
 from . import bucket_views
 
-_INITIAL, _HALFWAY = "", "halfway"
-"""The orders of a model that has not rebuilt its buckets. A static graph is halfway after the first of the two
-backward passes that it needs, and a new instance cannot be brought to that point."""
+_INITIAL = ""
+_HALFWAY = "halfway"
+"""The orders of a model that has not rebuilt its buckets. A static graph is halfway after the first
+of the two backward passes that it needs, and a new instance cannot be brought to that point.
+"""
 
 
 def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
@@ -36,19 +40,23 @@ def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
             for name, child in module.named_children():
                 yield from search(f"{path}.{name}", child)
 
-    return dict(found for name, module in sorted(items.modules().items()) for found in search(name, module))
+    return dict(
+        found for name, module in sorted(items.modules().items()) for found in search(name, module)
+    )
 
 
 class BucketOrders:
     """The bucket orders of the DDP models in a ``State``. All methods are collective.
 
     Args:
-        items: The objects that were passed to ``State``. Models are looked up on each call, so they may be replaced.
+        items: The objects that were passed to ``State``. Models are looked up on each call, so they
+            may be replaced.
         report: Prints a message for the user.
     """
 
     def __init__(self, items: Items, report: Callable[[str], None]) -> None:
-        self._items, self._report = items, report
+        self._items = items
+        self._report = report
         self._final: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
         self._awaited: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._is_available = True
@@ -58,14 +66,20 @@ class BucketOrders:
         self._items = items
 
     def postpones_snapshot(self) -> bool:
-        """Return whether a snapshot should wait one step for a static graph. It waits only once for each model."""
+        """Return whether a snapshot should wait one step for a static graph.
+
+        It waits only once for each model.
+        """
         halfway = [model for model, order in self._orders().values() if order == _HALFWAY]
         postpones = any(model not in self._awaited for model in halfway)
         self._awaited.update(halfway)
         return postpones
 
     def read(self, *, rebuild: bool = True) -> dict[str, tuple[str, str]]:
-        """Return the configuration and the bucket order of each model, by path. Only a rebuild is collective."""
+        """Return the configuration and the bucket order of each model, by path.
+
+        Only a rebuild is collective.
+        """
         return {
             path: (torch_internals.bucket_configuration(model), order)
             for path, (model, order) in self._orders(rebuild=rebuild).items()
@@ -76,34 +90,46 @@ class BucketOrders:
 
         Args:
             saved: The result of :meth:`read`.
-            early: Whether another call follows. This one then handles only the models that keep their gradients in
-                their buckets, so that the saved gradients need no memory of their own.
+            early: Whether another call follows. This one then handles only the models that keep
+                their gradients in their buckets, so that the saved gradients need no memory of
+                their own.
         """
         for path, (model, order) in self._orders(rebuild=False).items():
             if early and not model.gradient_as_bucket_view:
                 continue
             configuration, wanted = saved.get(path, (None, _INITIAL))
-            if wanted in (_INITIAL, order) or configuration != torch_internals.bucket_configuration(model):
+            if wanted in (_INITIAL, order) or configuration != torch_internals.bucket_configuration(
+                model
+            ):
                 continue
             if wanted != _HALFWAY and bucket_views.set_order(model, wanted):
                 self._final[model] = wanted
             elif not early:
-                self._report(f"warning: the gradient buckets of {path} cannot be restored, so rounding may differ")
+                self._report(
+                    f"warning: the gradient buckets of {path} cannot be restored, so rounding may "
+                    "differ"
+                )
 
     def _orders(self, *, rebuild: bool = True) -> dict[str, tuple[DistributedDataParallel, str]]:
         if self._is_available:
             try:
                 models = ddp_models(self._items)
-                return {path: (model, self._order(model, rebuild=rebuild)) for path, model in models.items()}
+                return {
+                    path: (model, self._order(model, rebuild=rebuild))
+                    for path, model in models.items()
+                }
             except (AttributeError, KeyError) as error:
                 self._is_available = False
-                self._report(f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}")
+                self._report(
+                    f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}"
+                )
         return {}
 
     def _order(self, model: DistributedDataParallel, *, rebuild: bool) -> str:
         if model not in self._final:
             if rebuild:
-                # DDP does not reveal the order before it has used it. Its next forward pass would do the same.
+                # DDP does not reveal the order before it has used it. Its next forward pass would
+                # do the same.
                 bucket_views.rebuild(model)
             if not (order := torch_internals.bucket_order(model)):
                 return _HALFWAY if torch_internals.has_traced_static_graph(model) else _INITIAL

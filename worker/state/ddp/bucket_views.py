@@ -22,8 +22,9 @@ def set_order(model: DistributedDataParallel, order: str) -> bool:
 def rebuild(model: DistributedDataParallel) -> None:
     """Rebuild the buckets if that is due. This function is collective.
 
-    DDP does so in a forward pass, usually after ``zero_grad()``. At the end of a step, the gradients would keep the old
-    buckets allocated beside the new ones, so they are moved to the host meanwhile.
+    DDP does so in a forward pass, usually after ``zero_grad()``. At the end of a step, the
+    gradients would keep the old buckets allocated beside the new ones, so they are moved to the
+    host meanwhile.
     """
     offloaded = {
         parameter: _OffloadedView(parameter.grad)
@@ -58,7 +59,11 @@ def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]
     rebuilds = model.static_graph or not model.find_unused_parameters
     if not (rebuilds and model.gradient_as_bucket_view):
         return []
-    return [parameter for parameter in model.parameters() if parameter.requires_grad and not is_dtensor(parameter)]
+    return [
+        parameter
+        for parameter in model.parameters()
+        if parameter.requires_grad and not is_dtensor(parameter)
+    ]
 
 
 def _is_part_of_buffer(grad: torch.Tensor) -> bool:
@@ -69,8 +74,11 @@ def _is_part_of_buffer(grad: torch.Tensor) -> bool:
 @contextmanager
 def _requesting_views(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """Discard the gradients of the parameters, and let the enclosed rebuild replace them with views of its buckets."""
-    # DDP replaces only existing gradients. An expanded scalar serves as one, and needs almost no memory.
-    placeholders = {parameter: parameter.new_zeros(()).expand(parameter.shape) for parameter in parameters}
+    # DDP replaces only existing gradients. An expanded scalar serves as one, and needs almost no
+    # memory.
+    placeholders = {
+        parameter: parameter.new_zeros(()).expand(parameter.shape) for parameter in parameters
+    }
     for parameter, placeholder in placeholders.items():
         parameter.grad = placeholder
     try:

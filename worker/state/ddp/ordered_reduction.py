@@ -1,7 +1,8 @@
 """A DDP communication hook that sums gradients in rank order, for reduction servers and for bf16 gradients.
 
-The sum is computed with torch's collectives or on reduction servers. Both give the same bits, so servers can come and
-go. The hook is slower than DDP's own all-reduce and rounds differently, so it is registered only on request.
+The sum is computed with torch's collectives or on reduction servers. Both give the same bits, so
+servers can come and go. The hook is slower than DDP's own all-reduce and rounds differently, so it
+is registered only on request.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
@@ -57,13 +58,16 @@ class HookState:
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
     on_servers: list[_OnServers] = dataclasses.field(default_factory=list)
     finished: list[Any] = dataclasses.field(default_factory=list)
-    """The latest collectives. If a gloo thread held the last reference to one, it would need the GIL to free its
-    tensors, and a thread that waits for the GIL while the interpreter exits aborts the process."""
+    """The latest collectives. If a gloo thread held the last reference to one, it would need the
+    GIL to free its tensors, and a thread that waits for the GIL while the interpreter exits aborts
+    the process.
+    """
 
     def may_use_servers(self, method: ReductionMethod) -> bool:
         """Return whether reduction servers are an option for this model with the given value of ``--reduction``."""
         spans_all_ranks = self.group is dist.group.WORLD and self.group.size() > 1
-        # The automatic choice measures TCP, which says nothing about the interconnect that NCCL may use.
+        # The automatic choice measures TCP, which says nothing about the interconnect that NCCL may
+        # use.
         return spans_all_ranks and (method == "servers" or (method == "auto" and self.on_cpu))
 
 
@@ -71,9 +75,12 @@ class OrderedHooks:
     """Registers the hook on the DDP models of a ``State``, if the options of the run need it."""
 
     def __init__(self, method: ReductionMethod, *, compress: bool) -> None:
-        self._method, self._compress = method, compress
+        self._method = method
+        self._compress = compress
         self._servers: RankServers | None = None
-        self.states: weakref.WeakKeyDictionary[DistributedDataParallel, HookState] = weakref.WeakKeyDictionary()
+        self.states: weakref.WeakKeyDictionary[DistributedDataParallel, HookState] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def register(self, models: Mapping[str, DistributedDataParallel]) -> None:
         """Register the hook on those of the named models that do not have it yet."""
@@ -95,24 +102,30 @@ class OrderedHooks:
 
 
 def _install(name: str, model: DistributedDataParallel, *, compress: bool) -> HookState:
-    """Register the DDP communication hook that sums gradients in rank order. ``name`` is used in error messages.
+    """Register the DDP communication hook that sums gradients in rank order.
+
+    ``name`` is used in error messages.
 
     Raises:
         UsageError: If the model already has a hook, or skips the reduction of unused parameters.
     """
     if model.skip_all_reduce_unused_params:
         raise UsageError(
-            f"{name} uses skip_all_reduce_unused_params, which reduction servers and bf16 gradients do not support",
+            f"{name} uses skip_all_reduce_unused_params, which reduction servers and bf16 "
+            "gradients do not support",
             hint=_OPT_OUT,
         )
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     size = sum(p.numel() * _sent_dtype(p.dtype, compress=compress).itemsize for p in trained)
-    state = HookState(model.process_group, compress, size, on_cpu=all(parameter.is_cpu for parameter in trained))
+    state = HookState(
+        model.process_group, compress, size, on_cpu=all(parameter.is_cpu for parameter in trained)
+    )
     try:
         model.register_comm_hook(state, ordered_all_reduce)
     except RuntimeError as error:
         raise UsageError(
-            f"{name} already has a communication hook, but reduction servers and bf16 gradients need their own",
+            f"{name} already has a communication hook, but reduction servers and bf16 gradients "
+            "need their own",
             hint=_OPT_OUT,
         ) from error
     return state
@@ -122,12 +135,14 @@ def _sent_dtype(dtype: torch.dtype, *, compress: bool) -> torch.dtype:
     return torch.bfloat16 if compress and dtype == torch.float32 else dtype
 
 
-def ordered_all_reduce(state: HookState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
+def ordered_all_reduce(
+    state: HookState, bucket: dist.GradBucket
+) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
     """DDP communication hook that averages a gradient bucket, summing the ranks' values in rank order.
 
-    Each call starts the reduction of one bucket and advances that of the previous one, so both overlap with the
-    backward pass. All collectives are issued from this function and never from a callback, so their order is the same
-    on all ranks.
+    Each call starts the reduction of one bucket and advances that of the previous one, so both
+    overlap with the backward pass. All collectives are issued from this function and never from a
+    callback, so their order is the same on all ranks.
     """
     if bucket.index() == 0:  # An exception may have interrupted the previous backward pass.
         state.reductions.clear()
@@ -162,13 +177,20 @@ def _finish_on_servers(state: HookState) -> None:
 
 
 def _start_collectives(
-    state: HookState, bucket: torch.Tensor, values: torch.Tensor, result: torch.futures.Future[torch.Tensor]
+    state: HookState,
+    bucket: torch.Tensor,
+    values: torch.Tensor,
+    result: torch.futures.Future[torch.Tensor],
 ) -> None:
     """Start to reduce ``values``, which are the bucket in the dtype that is sent, and advance the previous bucket."""
     size = state.group.size()
     if state.reductions:
         _sum_and_gather(state.reductions[-1], state.group)
-    padded = torch.nn.functional.pad(values, (0, -values.numel() % size)) if values.numel() % size else values
+    padded = (
+        torch.nn.functional.pad(values, (0, -values.numel() % size))
+        if values.numel() % size
+        else values
+    )
     slices = torch.empty_like(padded)
     work = dist.all_to_all_single(slices, padded, group=state.group, async_op=True)
     state.reductions.append(_Reduction(bucket, padded, slices.view(size, -1), work, result))
@@ -196,4 +218,6 @@ def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:
     for addend in reduction.slices[1:]:
         total += addend
     reduction.slices = total.new_empty(0)
-    reduction.work = dist.all_gather(list(reduction.padded.view(group.size(), -1)), total, group=group, async_op=True)
+    reduction.work = dist.all_gather(
+        list(reduction.padded.view(group.size(), -1)), total, group=group, async_op=True
+    )

@@ -1,7 +1,8 @@
 """Adds the gradient buckets of the DDP communication hook on reduction servers.
 
-Each rank is one slot, so the servers add in rank order, as the hook does without them. A rank keeps its buckets until
-all ranks have all sums. If no server is left, the hook reduces the remaining buckets with torch's collectives.
+Each rank is one slot, so the servers add in rank order, as the hook does without them. A rank keeps
+its buckets until all ranks have all sums. If no server is left, the hook reduces the remaining
+buckets with torch's collectives.
 """
 
 from __future__ import annotations
@@ -26,9 +27,16 @@ from reknit.worker.reduction.plan import Workload
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.state.group import Group
 
-_DTYPES: dict[torch.dtype, Dtype] = {torch.bfloat16: "bf16", torch.float32: "f4", torch.float64: "f8"}
+_DTYPES: dict[torch.dtype, Dtype] = {
+    torch.bfloat16: "bf16",
+    torch.float32: "f4",
+    torch.float64: "f8",
+}
 _CHUNK_TIMEOUT = 10.0
-"""Seconds to wait for the next sum. A rank that freezes during its upload would otherwise block the others unseen."""
+"""Seconds to wait for the next sum.
+
+A rank that freezes during its upload would otherwise block the others unseen.
+"""
 
 
 @dataclasses.dataclass(slots=True)
@@ -54,9 +62,12 @@ class RankServers:
         pool: Receives the events about servers.
     """
 
-    def __init__(self, context: WorkerContext, group: Group, agent: socket.socket, gradient_bytes: int) -> None:
+    def __init__(
+        self, context: WorkerContext, group: Group, agent: socket.socket, gradient_bytes: int
+    ) -> None:
         self.pool = ServerPool(context)
-        self._group, self._agent = group, agent
+        self._group = group
+        self._agent = agent
         self._workload = Workload(gradient_bytes, 1, in_ring=False)
         self._exchange = ServerExchange(context, self.pool, self._report)
         self._exchange.use(group, LinkMonitor(None, None, lambda: False))
@@ -68,7 +79,9 @@ class RankServers:
 
     def agree(self, failed: frozenset[str] = frozenset()) -> frozenset[str]:
         """Agree on the servers to use from now on, and return those that have failed for any rank."""
-        return self._exchange.agree(range(self._group.rank, self._group.rank + 1), self._workload, failed)
+        return self._exchange.agree(
+            range(self._group.rank, self._group.rank + 1), self._workload, failed
+        )
 
     def start(self, bucket: torch.Tensor) -> ServerSum | None:
         """Start to add a bucket, or return None if the ranks must add it themselves."""
@@ -81,8 +94,12 @@ class RankServers:
         return started
 
     def finish(self, sums: Sequence[ServerSum]) -> None:
-        """Wait for the sums of a backward pass. Afterward, chunks are missing only if no server is left."""
-        # If a rank hangs, the others wait in this collective. There the hang detection and torch's timeout see them.
+        """Wait for the sums of a backward pass.
+
+        Afterward, chunks are missing only if no server is left.
+        """
+        # If a rank hangs, the others wait in this collective. There the hang detection and torch's
+        # timeout see them.
         self._group.maximum([0.0])
         failed = frozenset[str]()
         while transfers := [(one, one.transfer) for one in sums if one.transfer is not None]:
@@ -93,12 +110,15 @@ class RankServers:
             if not self._exchange.confirm(failed, self._workload):
                 failed = self.agree(failed)
             for one, transfer in transfers:
-                one.missing, one.transfer = transfer.chunks_of(failed), None
+                one.missing = transfer.chunks_of(failed)
+                one.transfer = None
                 if one.missing and self._exchange.shares:
                     self._upload(one)
 
     def _upload(self, one: ServerSum) -> None:
-        one.transfer = self._exchange.start(one.missing, Blocks(1, self._group.size), _bytes_of(one.total))
+        one.transfer = self._exchange.start(
+            one.missing, Blocks(1, self._group.size), _bytes_of(one.total)
+        )
         values = _bytes_of(one.values)
         for chunk in one.missing:
             one.transfer.upload(chunk, [values[chunk.start : chunk.end]])

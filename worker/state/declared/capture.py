@@ -9,12 +9,20 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, dtype_name, has_plain_data
+from reknit.checkpoint.formats.non_tensor_codec import (
+    Encoder,
+    check_tensor,
+    dtype_name,
+    has_plain_data,
+)
 from reknit.worker.state.adapters import _torchdata_compat, deepspeed_items
 from reknit.worker.state.tensors import devices, module_extras
 from reknit.worker.state.tensors.dtensors import is_dtensor, local, shard_grid, shard_offset
@@ -23,8 +31,9 @@ from . import optimizers, random_state
 from .items import Items, accessors, is_generator, needs_object
 
 _HINT = (
-    "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, arrays, numbers, "
-    "strings, and containers of plain values; pass each module or optimizer under a name of its own"
+    "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, "
+    "arrays, numbers, strings, and containers of plain values; pass each module or optimizer "
+    "under a name of its own"
 )
 
 
@@ -45,13 +54,16 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
     Ring mode omits the ``gradients``, because it saves only between two optimizer steps.
 
     Raises:
-        StateError: If a value cannot be serialized, or if reading it changes an optimizer. The message names it.
+        StateError: If a value cannot be serialized, or if reading it changes an optimizer. The
+            message names it.
     """
     encoder = _ItemEncoder(items, values, gradients=gradients)
     with random_state.preserved(encoder.accelerator):  # A `state_dict()` may draw random numbers.
-        # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until `state_dict()` is called, and
-        # `get_optimizer_state_dict` would not recognize them.
-        for name, item in sorted(values.items(), key=lambda entry: not isinstance(entry[1], nn.Module)):
+        # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until
+        # `state_dict()` is called, and `get_optimizer_state_dict` would not recognize them.
+        for name, item in sorted(
+            values.items(), key=lambda entry: not isinstance(entry[1], nn.Module)
+        ):
             with _rejecting_optimizer_initialization(name):
                 try:
                     encoder.add(name, items.stand_in(item))
@@ -64,7 +76,8 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
 def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
     """Raise ``StateError`` if the enclosed code creates the state of an optimizer by calling its ``step()``.
 
-    ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances Adam's step count.
+    ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances
+    Adam's step count.
     """
     sizes: list[int] = []
 
@@ -75,8 +88,12 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
         yield
     if sizes[::2] != sizes[1::2]:
         raise StateError(
-            f"{name}.state_dict() called step() on an optimizer that has not been used yet, which changes training",
-            hint="pass the optimizer itself to State, instead of an object that calls get_optimizer_state_dict()",
+            f"{name}.state_dict() called step() on an optimizer that has not been used yet, which "
+            "changes training",
+            hint=(
+                "pass the optimizer itself to State, instead of an object that calls "
+                "get_optimizer_state_dict()"
+            ),
         )
 
 
@@ -84,7 +101,8 @@ class _ItemEncoder:
     """Serializes the items of a ``State`` and collects their tensors."""
 
     def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
-        self._items, self._gradients = items, gradients
+        self._items = items
+        self._gradients = gradients
         self._contained = items.contained_tensors(values)  # This keeps the IDs below valid.
         self._declared_indices = {id(tensor): index for index, tensor in self._contained.items()}
         self.accelerator = items.accelerator()
@@ -104,11 +122,18 @@ class _ItemEncoder:
         self._in_plain_container = False
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
-            coded = ["module", state, self._encode(module_extras.read(item, gradients=self._gradients), name)]
+            coded = [
+                "module",
+                state,
+                self._encode(module_extras.read(item, gradients=self._gradients), name),
+            ]
         elif _torchdata_compat.is_unstarted_loader(item):
             coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
         elif needs_object(item):
-            coded = ["generator" if is_generator(item) else "object", self._encode(accessors(item).read(), name)]
+            coded = [
+                "generator" if is_generator(item) else "object",
+                self._encode(accessors(item).read(), name),
+            ]
         else:
             is_declared = name in self._items.declared and self._items.declared[name] is item
             self._in_plain_container = not isinstance(item, torch.Tensor)
@@ -144,12 +169,15 @@ class _ItemEncoder:
         return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
 
     def _encode(self, value: Any, path: str) -> Any:
-        # Storing the encoder would form a reference cycle, which would keep the gradients allocated after `zero_grad`.
+        # Storing the encoder would form a reference cycle, which would keep the gradients allocated
+        # after `zero_grad`.
         return Encoder(self._take).encode(value, path)
 
     def _take(self, tensor: Any, path: str) -> int:
         if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
-            raise StateError(f"{path} is a parameter in a plain container, where its gradient would not be saved")
+            raise StateError(
+                f"{path} is a parameter in a plain container, where its gradient would not be saved"
+            )
         shard = local(tensor)
         check_tensor(shard, path)
         key = path if is_dtensor(tensor) and not shard.numel() else identity(shard)
@@ -174,17 +202,34 @@ class _ItemEncoder:
 
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
         if not self._templates:
-            self._templates = {(one.device_mesh, one.placements): name for name, one in self._items.sharded_tensors()}
+            self._templates = {
+                (one.device_mesh, one.placements): name
+                for name, one in self._items.sharded_tensors()
+            }
         template = self._templates.get((tensor.device_mesh, tensor.placements))
         if template is None:
-            raise StateError(f"{path} is a DTensor, and no declared module has one with the same mesh and placements")
+            raise StateError(
+                f"{path} is a DTensor, and no declared module has one with the same mesh and "
+                "placements"
+            )
         if template not in self._grids:
             self._grids[template] = shard_grid(tensor)
-        return {"global_shape": tuple(tensor.shape), "global_offset": shard_offset(tensor), "sharded_like": template}
+        return {
+            "global_shape": tuple(tensor.shape),
+            "global_offset": shard_offset(tensor),
+            "sharded_like": template,
+        }
 
 
 def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Return a key that is equal for tied tensors, which ``state_dict()`` returns as distinct objects."""
     # Addresses would not do, because empty tensors and those of some devices have none.
-    view = tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj(), tensor.is_neg()
+    view = (
+        tensor.storage_offset(),
+        tensor.shape,
+        tensor.stride(),
+        tensor.dtype,
+        tensor.is_conj(),
+        tensor.is_neg(),
+    )
     return tensor.untyped_storage(), *view

@@ -1,7 +1,8 @@
 """Saves the modules that a Trainer holds besides its model, and all other parameters that it optimizes.
 
-Most held modules, such as a teacher or a reward model, never change and may be much larger than the trained model. A
-tensor is therefore saved only after its checksum has changed, or if it belongs to a copy of the trained model.
+Most held modules, such as a teacher or a reward model, never change and may be much larger than the
+trained model. A tensor is therefore saved only after its checksum has changed, or if it belongs to
+a copy of the trained model.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ _MAX_CONTAINER_DEPTH = 2
 
 
 class HeldModules:
-    """An item of a ``State``. It must be created before the first step, and before any weights are restored.
+    """An item of a ``State``.
+
+    It must be created before the first step, and before any weights are restored.
 
     Args:
         owners: The objects whose attributes are searched for modules, by name.
@@ -48,8 +51,12 @@ class HeldModules:
         self._declared = declared
         self._warn = warn
         self._report_difference = report_difference
-        self._unchanged = {path: self._reproducible(tensors) for path, tensors in self._tensors().items()}
-        """The checksum of each tensor that has the values that a restart recreates, by module and name."""
+        self._unchanged = {
+            path: self._reproducible(tensors) for path, tensors in self._tensors().items()
+        }
+        """The checksum of each tensor that has the values that a restart recreates, by module and
+        name.
+        """
 
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors that have changed, and a digest of the remaining parameters."""
@@ -58,9 +65,15 @@ class HeldModules:
             if path in self._unchanged:
                 modules[path] = self._read_module(path, tensors)
             elif tensors:
-                self._warn(f"{path} is created during training, so it is not saved; create it before training")
-        # The Trainer of transformers clears only the gradients of its model, so other gradients outlive a step.
-        parameters = {path: (one.detach(), _dense_gradient(one)) for path, one in self._optimized().items()}
+                self._warn(
+                    f"{path} is created during training, so it is not saved; create it before "
+                    "training"
+                )
+        # The Trainer of transformers clears only the gradients of its model, so other gradients
+        # outlive a step.
+        parameters = {
+            path: (one.detach(), _dense_gradient(one)) for path, one in self._optimized().items()
+        }
         return {"modules": modules, "parameters": parameters}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -80,28 +93,39 @@ class HeldModules:
         """Return the tensors that :meth:`load_state_dict` overwrites, in the structure of :meth:`state_dict`."""
         modules = {}
         for path, tensors in self._tensors().items():
-            whole = {name: one for name, one in tensors.items() if not _deepspeed_compat.is_partitioned(one)}
+            whole = {
+                name: one
+                for name, one in tensors.items()
+                if not _deepspeed_compat.is_partitioned(one)
+            }
             modules[path] = {"changed": {name: one.detach() for name, one in whole.items()}}
         return {"modules": modules}
 
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
         for path, tensors in self._tensors().items():
-            yield from ((f"{path}.{name}", tensor) for name, tensor in tensors.items() if is_dtensor(tensor))
+            yield from (
+                (f"{path}.{name}", tensor) for name, tensor in tensors.items() if is_dtensor(tensor)
+            )
 
     def _reproducible(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Return the checksums of a module's initial tensors, except for those that copy the trained weights.
 
-        A restarted script may copy other weights, for example in a hook that runs again at the start of the epoch.
+        A restarted script may copy other weights, for example in a hook that runs again at the
+        start of the epoch.
         """
         initial = _checksums(tensors)
-        weights = {initial[name] for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
+        weights = {
+            initial[name] for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)
+        }
         if not weights:
             return initial
         models = [item for item in self._declared.values() if isinstance(item, nn.Module)]
         for model in models:
             _reshard(model)
-        parameters = [one for model in models for one in model.parameters() if has_plain_data(_shard(one))]
+        parameters = [
+            one for model in models for one in model.parameters() if has_plain_data(_shard(one))
+        ]
         trained = set(checksums([_shard(one) for one in parameters if one.requires_grad]))
         frozen = set(checksums([_shard(one) for one in parameters if not one.requires_grad]))
         is_copy = weights <= trained | frozen
@@ -109,22 +133,34 @@ class HeldModules:
             return initial
         constant = frozen - trained
         # An expanded buffer cannot be written, neither by the script nor by a restore.
-        return {name: value for name, value in initial.items() if value in constant or 0 in tensors[name].stride()}
+        return {
+            name: value
+            for name, value in initial.items()
+            if value in constant or 0 in tensors[name].stride()
+        }
 
     def _read_module(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
         initial = self._unchanged[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
-        changed = {name for name in tensors if name not in initial or current[name] != initial[name]}
+        changed = {
+            name for name in tensors if name not in initial or current[name] != initial[name]
+        }
         sharded = {name for name, tensor in tensors.items() if is_dtensor(tensor)}
         if changed & sharded:
             changed |= sharded  # A resize needs the shards of all ranks, including empty ones.
-        self._unchanged[path] = {name: checksum for name, checksum in current.items() if name not in changed}
+        self._unchanged[path] = {
+            name: checksum for name, checksum in current.items() if name not in changed
+        }
         return {
-            "changed": {name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)},
+            "changed": {
+                name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)
+            },
             "digests": _digests(tensors, self._unchanged[path]),
         }
 
-    def _load_module(self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]) -> None:
+    def _load_module(
+        self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]
+    ) -> None:
         unchanged = self._unchanged.setdefault(path, {})
         for name, values in saved["changed"].items():
             unchanged.pop(name, None)
@@ -132,24 +168,33 @@ class HeldModules:
                 _overwrite(tensors[name], values)
             else:
                 self._warn(f"{path} has no tensor {name} yet; pass the module to State")
-        # The hooks that a resume repeats may have changed the tensors since this object was created.
-        current = _checksums({name: tensor for name, tensor in tensors.items() if name in unchanged})
+        # The hooks that a resume repeats may have changed the tensors since this object was
+        # created.
+        current = _checksums(
+            {name: tensor for name, tensor in tensors.items() if name in unchanged}
+        )
         layout, digest = _digests(tensors, current)
         saved_layout, saved_digest = saved["digests"]
         if layout == saved_layout and digest != saved_digest:
             self._report_difference(
-                f"{path} has other initial weights than before the restart, and weights that training has not changed "
-                "are not saved; create it with the same weights at every start, or pass it to State"
+                f"{path} has other initial weights than before the restart, and weights that "
+                "training has not changed are not saved; create it with the same weights at "
+                "every start, or pass it to State"
             )
 
     def modules(self) -> dict[str, Any]:
-        """Return each held module that is not part of a declared one. The script may replace them during training."""
+        """Return each held module that is not part of a declared one.
+
+        The script may replace them during training.
+        """
         declared = (item for item in self._declared.values() if isinstance(item, nn.Module))
         seen = {id(part) for module in declared for part in module.modules()}
         found = {}
         for owner_name, owner in self._owners.items():
             for name, value in list(getattr(owner, "__dict__", {}).items()):
-                for path, module in _find_modules(f"{owner_name}.{name}", value, _MAX_CONTAINER_DEPTH):
+                for path, module in _find_modules(
+                    f"{owner_name}.{name}", value, _MAX_CONTAINER_DEPTH
+                ):
                     if id(module) not in seen:
                         seen.update(map(id, module.modules()))
                         found[path] = module
@@ -162,7 +207,11 @@ class HeldModules:
             _reshard(module)
             declared = optimizers.saved_parameters(self._declared)
             named = (*module.named_parameters(), *module.named_buffers())
-            found[path] = {name: one for name, one in named if id(one) not in declared and has_plain_data(_shard(one))}
+            found[path] = {
+                name: one
+                for name, one in named
+                if id(one) not in declared and has_plain_data(_shard(one))
+            }
         return found
 
     def _optimized(self) -> dict[str, torch.Tensor]:
@@ -174,7 +223,11 @@ def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     groups: dict[str, list[Any]] = {}
     for one in objects:
         groups.setdefault(type(one).__name__, []).append(one)
-    return {f"{name}-{number}": one for name, group in groups.items() for number, one in enumerate(group)}
+    return {
+        f"{name}-{number}": one
+        for name, group in groups.items()
+        for number, one in enumerate(group)
+    }
 
 
 def _find_modules(path: str, value: Any, depth: int) -> Iterator[tuple[str, nn.Module]]:
@@ -196,25 +249,36 @@ def _reshard(module: nn.Module) -> None:
 
 
 def _shard(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor if nn.parameter.is_lazy(tensor) else local(_deepspeed_compat.local_weights(tensor))
+    return (
+        tensor if nn.parameter.is_lazy(tensor) else local(_deepspeed_compat.local_weights(tensor))
+    )
 
 
 def _checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    return dict(zip(tensors, checksums([_shard(tensor) for tensor in tensors.values()]), strict=True))
+    return dict(
+        zip(tensors, checksums([_shard(tensor) for tensor in tensors.values()]), strict=True)
+    )
 
 
 def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) -> tuple[str, str]:
-    """Return digests of the layout and the values of the unchanged parameters. Checksums depend on the layout."""
+    """Return digests of the layout and the values of the unchanged parameters.
+
+    Checksums depend on the layout.
+    """
     world_size = dist.get_world_size() if dist.is_initialized() else 1
     # Buffers, and the padding of DeepSpeed's partitions, may contain uninitialized memory.
     names = [
         name
         for name, tensor in tensors.items()
-        if name in unchanged and isinstance(tensor, nn.Parameter) and not _deepspeed_compat.is_partitioned(tensor)
+        if name in unchanged
+        and isinstance(tensor, nn.Parameter)
+        and not _deepspeed_compat.is_partitioned(tensor)
     ]
     layout = world_size, [(name, tensors[name].device.type) for name in names]
     values = [unchanged[name] for name in names]
-    return xxhash.xxh3_64_hexdigest(repr(layout).encode()), xxhash.xxh3_64_hexdigest(repr(values).encode())
+    return xxhash.xxh3_64_hexdigest(repr(layout).encode()), xxhash.xxh3_64_hexdigest(
+        repr(values).encode()
+    )
 
 
 def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
@@ -229,6 +293,9 @@ def _overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:
         with torch.inference_mode(target.is_inference()):
             target.copy_(source)
     elif isinstance(tensor, nn.Parameter) and target.shape != source.shape:
-        raise ValueError(f"a parameter has the shape {list(target.shape)} instead of {list(source.shape)}")
+        raise ValueError(
+            f"a parameter has the shape {list(target.shape)} instead of {list(source.shape)}"
+        )
     else:
-        tensor.data = saved.to(tensor.device)  # Training has resized a buffer, or converted the module.
+        # Training has resized a buffer, or converted the module.
+        tensor.data = saved.to(tensor.device)

@@ -13,7 +13,9 @@ from reknit.worker.state.adapters import deepspeed_items
 from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
 
 Hyperparameters = dict[str, list[str | None]]
-"""For each option of an optimizer, its formatted default, followed by its value in each parameter group."""
+"""For each option of an optimizer, its formatted default, followed by its value in each parameter
+group.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,12 +41,18 @@ class Change:
         if current == self.before:
             effect = f"the resume has restored {self.before}"
         else:
-            effect = f"the resume has restored the saved value, so {self.now} applies only if your schedule reads it"
+            effect = (
+                f"the resume has restored the saved value, so {self.now} applies only if your "
+                "schedule reads it"
+            )
         return f'warning: {change}, but {effect}; see "Change the learning rate" in docs/how-to/change-a-run.md'
 
 
 def read(item: object) -> Hyperparameters:
-    """Return the values with which the script has configured an optimizer or an engine. Other items have none."""
+    """Return the values with which the script has configured an optimizer or an engine.
+
+    Other items have none.
+    """
     optimizer = _optimizer(item)
     defaults = getattr(optimizer, "defaults", None)
     if not isinstance(defaults, Mapping):
@@ -57,7 +65,10 @@ def read(item: object) -> Hyperparameters:
 
 
 def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[Change]:
-    """Yield the first difference in each option. The parameter groups take precedence over the default."""
+    """Yield the first difference in each option.
+
+    The parameter groups take precedence over the default.
+    """
     for option in sorted(saved.keys() & declared.keys()):
         default, *groups = zip(saved[option], declared[option], strict=False)
         for group, (before, now) in [*enumerate(groups), (0, default)]:
@@ -83,7 +94,10 @@ def _value(group: Mapping[str, Any], option: str) -> str | None:
 
 
 def _format(value: object) -> str | None:
-    """Format a flag, a number or a sequence of these. Six digits hide the rounding of a float32 tensor."""
+    """Format a flag, a number or a sequence of these.
+
+    Six digits hide the rounding of a float32 tensor.
+    """
     if isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_meta:
         value = value.item()
     if isinstance(value, bool):

@@ -37,7 +37,9 @@ class Accessors(NamedTuple):
 
 def has_state_dict(item: object) -> bool:
     """Return whether an object saves and loads its own state."""
-    return callable(getattr(item, "state_dict", None)) and callable(getattr(item, "load_state_dict", None))
+    return callable(getattr(item, "state_dict", None)) and callable(
+        getattr(item, "load_state_dict", None)
+    )
 
 
 def is_generator(item: object) -> bool:
@@ -63,7 +65,10 @@ def accessors(item: Any) -> Accessors:
     if optimizers.is_zero_redundancy(item):
         return _zero_redundancy_accessors(item)
     if accelerate_items.is_accelerator(item):
-        return Accessors(functools.partial(accelerate_items.read, item), functools.partial(accelerate_items.load, item))
+        return Accessors(
+            functools.partial(accelerate_items.read, item),
+            functools.partial(accelerate_items.load, item),
+        )
     return Accessors(item.state_dict, item.load_state_dict)
 
 
@@ -71,7 +76,10 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
     """Access only this rank's partition, because the public ``state_dict()`` needs all partitions on one rank."""
 
     def read() -> dict[str, Any]:
-        options = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+        options = [
+            {key: value for key, value in group.items() if key != "params"}
+            for group in optimizer.param_groups
+        ]
         return {"partition": optimizer.optim.state_dict(), "param_groups": options}
 
     def load(state: dict[str, Any]) -> None:
@@ -93,35 +101,51 @@ class Items:
         # Weak references let the script free the device memory of an object by replacing it.
         self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._contained = {
-            name: [weakref.ref(tensor) for tensor in _contained_tensors(item, 0)] for name, item in values.items()
+            name: [weakref.ref(tensor) for tensor in _contained_tensors(item, 0)]
+            for name, item in values.items()
         }
         self.declared: Mapping[str, Any] = collections.ChainMap(self._declared, self._replaced)
-        """The objects that were passed to the constructor, even if the script has replaced them, while they exist."""
+        """The objects that were passed to the constructor, even if the script has replaced them,
+        while they exist.
+        """
         self._can_inspect_fsdp = True
         self.has_fixed_objects = False
         """Whether only plain values may be assigned, because ring mode has started to train."""
-        self.hyperparameters = {name: found for name, item in values.items() if (found := hyperparameters.read(item))}
+        self.hyperparameters = {
+            name: found for name, item in values.items() if (found := hyperparameters.read(item))
+        }
         """The hyperparameters that each optimizer had before its training started."""
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
 
         Raises:
-            UsageError: If an object is first created inside a loop, so that it would not exist after a restart.
+            UsageError: If an object is first created inside a loop, so that it would not exist
+                after a restart.
         """
         current = self.values.get(name)
-        if self.has_fixed_objects and value is not current and (needs_object(value) or needs_object(current)):
+        if (
+            self.has_fixed_objects
+            and value is not current
+            and (needs_object(value) or needs_object(current))
+        ):
             raise UsageError(
-                f"state.{name} cannot be assigned after ring.steps was called, because a worker that joins later "
-                "would not have that object",
-                hint="assign all modules, optimizers, generators and other objects before ring.steps",
+                f"state.{name} cannot be assigned after ring.steps was called, because a worker "
+                "that joins later would not have that object",
+                hint=(
+                    "assign all modules, optimizers, generators and other objects before ring.steps"
+                ),
             )
         if in_loop and needs_object(value) and not needs_object(current):
             raise UsageError(
-                f"state.{name} is first assigned an object of type {type(value).__name__} inside state.loop(). After "
-                "a restart, that object would not exist, so its state could not be restored",
-                hint=f"create the object before the loop, as in State({name}={type(value).__name__}(...)), and start "
-                "to use it at the intended step, as in `if state.step > 15:`",
+                f"state.{name} is first assigned an object of type {type(value).__name__} inside "
+                "state.loop(). After a restart, that object would not exist, so its state could "
+                "not be restored",
+                hint=(
+                    "create the object before the loop, as in "
+                    f"State({name}={type(value).__name__}(...)), and start to use it at the "
+                    "intended step, as in `if state.step > 15:`"
+                ),
             )
         if not in_loop and value is not current and (found := hyperparameters.read(value)):
             self.hyperparameters[name] = found
@@ -130,7 +154,9 @@ class Items:
     def replace(self, name: str, value: Any) -> None:
         """Set an item without the checks of :meth:`assign`."""
         original = self._declared.get(name)
-        if original is not value and isinstance(original, torch.Tensor | nn.Module | torch.optim.Optimizer):
+        if original is not value and isinstance(
+            original, torch.Tensor | nn.Module | torch.optim.Optimizer
+        ):
             self._replaced[name] = self._declared.pop(name)
         self.values[name] = value
 
@@ -148,21 +174,35 @@ class Items:
             if _uses_fsdp1(item):
                 raise UsageError(
                     f"State does not support FSDP1 (FullyShardedDataParallel), which {name} uses",
-                    hint="shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or fsdp_version=2 in "
-                    "Accelerate); to keep FSDP1, remove State and let the script load its own checkpoints",
+                    hint=(
+                        "shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or "
+                        "fsdp_version=2 in Accelerate); to keep FSDP1, remove State and let the "
+                        "script load its own checkpoints"
+                    ),
                 )
 
     def stand_in(self, item: Any) -> Any:
-        """Return the object whose state is saved for an item. It differs from the item only with DeepSpeed."""
+        """Return the object whose state is saved for an item.
+
+        It differs from the item only with DeepSpeed.
+        """
         return deepspeed_items.stand_in(item, self.values.values())
 
     def engines(self) -> list[deepspeed_items.EngineState]:
         """Return the stand-ins of the DeepSpeed engines in the ``State``."""
-        return [deepspeed_items.EngineState(item) for item in self.values.values() if deepspeed_items.is_engine(item)]
+        return [
+            deepspeed_items.EngineState(item)
+            for item in self.values.values()
+            if deepspeed_items.is_engine(item)
+        ]
 
     def modules(self) -> dict[str, nn.Module]:
         """Return the ``nn.Module`` objects in the ``State`` that are saved as modules, by name."""
-        return {name: item for name, item in self.values.items() if isinstance(self.stand_in(item), nn.Module)}
+        return {
+            name: item
+            for name, item in self.values.items()
+            if isinstance(self.stand_in(item), nn.Module)
+        }
 
     def plain_values(self) -> dict[str, Any]:
         """Return the items that are neither random generators nor objects with ``state_dict()``, by name."""
@@ -170,12 +210,21 @@ class Items:
 
     def lacks_optimizer(self) -> bool:
         """Return whether the ``State`` has trainable parameters but no object that could be or hold an optimizer."""
-        others = (item for item in map(self.stand_in, self.values.values()) if not isinstance(item, nn.Module))
-        return any(parameter.requires_grad for parameter in self.parameters()) and not any(map(has_state_dict, others))
+        others = (
+            item
+            for item in map(self.stand_in, self.values.values())
+            if not isinstance(item, nn.Module)
+        )
+        return any(parameter.requires_grad for parameter in self.parameters()) and not any(
+            map(has_state_dict, others)
+        )
 
     def lacks_accelerator(self) -> bool:
         """Return whether the ``State`` has an optimizer that Accelerate has prepared, but not the ``Accelerator``."""
-        return any(map(accelerate_items.is_prepared_optimizer, self.values.values())) and not self.has_accelerator()
+        return (
+            any(map(accelerate_items.is_prepared_optimizer, self.values.values()))
+            and not self.has_accelerator()
+        )
 
     def has_accelerator(self) -> bool:
         """Return whether the ``State`` has an ``Accelerator``."""
@@ -183,27 +232,39 @@ class Items:
 
     def has_unreduced_gradients(self) -> bool:
         """Return whether an accumulation is in progress whose gradients a snapshot would omit, or a resize miscount."""
-        if any(accelerate_items.is_accelerator(item) and not item.sync_gradients for item in self.values.values()):
+        if any(
+            accelerate_items.is_accelerator(item) and not item.sync_gradients
+            for item in self.values.values()
+        ):
             return True
         if any(engine.is_accumulating() for engine in self.engines()):
             return True
         try:
-            return self._can_inspect_fsdp and any(map(torch_internals.has_unreduced_gradients, self.modules().values()))
+            return self._can_inspect_fsdp and any(
+                map(torch_internals.has_unreduced_gradients, self.modules().values())
+            )
         except AttributeError as error:
             self._can_inspect_fsdp = False
             report(
-                f"warning: State cannot detect an unfinished accumulation of FSDP2 in this version of torch ({error}); "
-                "if you use set_requires_gradient_sync(False), make each step a complete accumulation"
+                "warning: State cannot detect an unfinished accumulation of FSDP2 in this "
+                f"version of torch ({error}); if you use set_requires_gradient_sync(False), make "
+                "each step a complete accumulation"
             )
             return False
 
     def generator_states(self) -> dict[str, Any]:
         """Return the states of the random generators in the ``State``, by name."""
-        return {name: accessors(item).read() for name, item in self.values.items() if is_generator(item)}
+        return {
+            name: accessors(item).read() for name, item in self.values.items() if is_generator(item)
+        }
 
     def small_values(self) -> dict[str, Any]:
         """Return the scalars and RNG states in the ``State``, which are cheap enough to record in every iteration."""
-        scalars = {name: item for name, item in self.values.items() if type(item) in (bool, int, float, str)}
+        scalars = {
+            name: item
+            for name, item in self.values.items()
+            if type(item) in (bool, int, float, str)
+        }
         return scalars | self.generator_states()
 
     def restore_small_values(self, values: Mapping[str, Any]) -> None:
@@ -228,14 +289,20 @@ class Items:
         """Yield the parameters, the buffers, and the tensors in plain values."""
         yield from self.parameters()
         for item in (*self.values.values(), *self.declared.values()):
-            yield from item.buffers() if isinstance(item, nn.Module) else _contained_tensors([item], 0)
+            yield from (
+                item.buffers() if isinstance(item, nn.Module) else _contained_tensors([item], 0)
+            )
 
     def accelerator(self) -> torch.device | None:
         """Return the accelerator that holds the parameters, else the current CUDA device if in use, else None."""
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
                 return parameter.device
-        return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else None
+        return (
+            torch.device("cuda", torch.cuda.current_device())
+            if torch.cuda.is_initialized()
+            else None
+        )
 
     def check_saved(self, names: Collection[str], required: Collection[str] = ()) -> None:
         """Raise ``StateError`` if a ``required`` item, or one that was passed to ``State``, is not among ``names``."""
@@ -248,7 +315,11 @@ class Items:
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
         for name, module in sorted(self.modules().items()):
-            yield from ((f"{name}.{key}", value) for key, value in module.state_dict().items() if is_dtensor(value))
+            yield from (
+                (f"{name}.{key}", value)
+                for key, value in module.state_dict().items()
+                if is_dtensor(value)
+            )
         for item in self.values.values():
             if isinstance(item, HeldModules):
                 yield from item.sharded_tensors()
@@ -266,7 +337,11 @@ def _uses_fsdp1(item: Any) -> bool:
     if isinstance(item, nn.Module):
         parts = [*item.modules(), *item.parameters()]
     elif isinstance(item, torch.optim.Optimizer):
-        parts = [parameter for group in getattr(item, "param_groups", ()) for parameter in group["params"]]
+        parts = [
+            parameter
+            for group in getattr(item, "param_groups", ())
+            for parameter in group["params"]
+        ]
     fsdp = sys.modules.get("torch.distributed.fsdp")
     kinds = (getattr(fsdp, "FullyShardedDataParallel", ()), getattr(fsdp, "FlatParameter", ()))
     return any(isinstance(part, kinds) for part in parts)

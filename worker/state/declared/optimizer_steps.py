@@ -1,4 +1,7 @@
-"""Detects whether the declared optimizers have gradients that they have not applied. See docs/design/state.md."""
+"""Detects whether the declared optimizers have gradients that they have not applied.
+
+See docs/design/state.md.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,18 @@ _MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
 
 
 class _StepHook:
-    """An optimizer hook. In a compiled step it only assigns a constant, because a value that it read needs a guard."""
+    """An optimizer hook.
+
+    In a compiled step it only assigns a constant, because a value that it read needs a guard.
+    """
 
     was_called = False
-    gradient: _GradientVersion | None = None  # As the latest step that was not compiled has left it.
+    # As the latest step that was not compiled has left it.
+    gradient: _GradientVersion | None = None
 
     def __init__(self) -> None:
-        # torch.compile may run the hook itself eagerly, and would still compile the functions that the hook calls.
+        # torch.compile may run the hook itself eagerly, and would still compile the functions that
+        # the hook calls.
         self._read_gradient = torch.compiler.disable(_first_gradient)
 
     def __call__(self, optimizer: Optimizer, *_: object) -> None:
@@ -54,12 +62,19 @@ class _Observed:
 
 
 class OptimizerSteps:
-    """Follows the calls of ``step()`` on the declared optimizers. No method communicates or waits for a device."""
+    """Follows the calls of ``step()`` on the declared optimizers.
+
+    No method communicates or waits for a device.
+    """
 
     def __init__(self) -> None:
-        # A hook remains for the lifetime of its optimizer, because a change would recompile a compiled step.
-        self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = weakref.WeakKeyDictionary()
-        self._held: list[weakref.ref[Optimizer]] | None = None  # The search is too slow for every step.
+        # A hook remains for the lifetime of its optimizer, because a change would recompile a
+        # compiled step.
+        self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = (
+            weakref.WeakKeyDictionary()
+        )
+        # The search is too slow for every step.
+        self._held: list[weakref.ref[Optimizer]] | None = None
         self._has_observed_step = False
         self.update_step = 0
         """The number of steps that had been completed after the latest optimizer step."""
@@ -71,7 +86,10 @@ class OptimizerSteps:
         self._held = None
 
     def observe(self, items: Items, step: int) -> None:
-        """Record the optimizer steps since the previous call. ``step`` is the number of completed steps."""
+        """Record the optimizer steps since the previous call.
+
+        ``step`` is the number of completed steps.
+        """
         for optimizer, observed in self._optimizers(items):
             if not observed.hook.was_called:
                 continue
@@ -101,8 +119,11 @@ class OptimizerSteps:
         applied: set[int] = set()
         pending: set[int] = set()
         for optimizer, observed in self._optimizers(items):
-            # A script clears the gradients before it accumulates again, so one gradient represents all of them.
-            is_unchanged = observed.applied is not None and observed.applied == _first_gradient(optimizer)
+            # A script clears the gradients before it accumulates again, so one gradient represents
+            # all of them.
+            is_unchanged = observed.applied is not None and observed.applied == _first_gradient(
+                optimizer
+            )
             found = applied if is_unchanged or observed.update_step == step else pending
             found.update(map(id, _gradients(optimizer)))
         return not pending <= applied
@@ -112,15 +133,23 @@ class OptimizerSteps:
         applied: dict[int, torch.Tensor] = {}
         pending: dict[int, torch.Tensor] = {}
         for optimizer, observed in self._optimizers(items):
-            # A backward pass may follow the optimizer step within one iteration, so only the hook can show this.
-            is_unchanged = observed.hook.gradient is not None and observed.hook.gradient == _first_gradient(optimizer)
+            # A backward pass may follow the optimizer step within one iteration, so only the hook
+            # can show this.
+            is_unchanged = (
+                observed.hook.gradient is not None
+                and observed.hook.gradient == _first_gradient(optimizer)
+            )
             found = applied if is_unchanged else pending
             found.update((id(gradient), gradient) for gradient in _gradients(optimizer))
         return [gradient for key, gradient in applied.items() if key not in pending]
 
     def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
         """Yield the declared optimizers, and start to observe those that the script has added or replaced."""
-        declared = [one for one in items.values.values() if isinstance(one, Optimizer) and items.stand_in(one) is one]
+        declared = [
+            one
+            for one in items.values.values()
+            if isinstance(one, Optimizer) and items.stand_in(one) is one
+        ]
         if self._held is None:
             self._held = [weakref.ref(one) for one in _held_optimizers(items)]
         held = [one for reference in self._held if (one := reference()) is not None]
@@ -131,7 +160,8 @@ class OptimizerSteps:
                     optimizer.register_step_post_hook(hook)
                     self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
             except (AttributeError, TypeError):
-                continue  # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+                # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+                continue
             yield optimizer, self._observed[optimizer]
 
 
@@ -140,9 +170,13 @@ def _held_optimizers(items: Items) -> list[Optimizer]:
     if items.engines():
         return []  # An engine shows its accumulation itself.
     found: dict[int, Optimizer] = {}
-    level = [item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)]
+    level = [
+        item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)
+    ]
     for _ in range(_MAX_DEPTH):
-        level = list(itertools.islice(itertools.chain.from_iterable(map(_members, level)), _MAX_OBJECTS))
+        level = list(
+            itertools.islice(itertools.chain.from_iterable(map(_members, level)), _MAX_OBJECTS)
+        )
         found |= {id(one): one for one in level if issubclass(type(one), Optimizer)}
     return list(found.values())
 
@@ -174,6 +208,8 @@ def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
         shard = _shard(gradient) if is_dtensor(gradient) else gradient
         if has_plain_data(shard):
             # An in-place operation on a DTensor and one on its shard increment different counters.
-            version = torch_internals.tensor_version(gradient) + torch_internals.tensor_version(shard)
+            version = torch_internals.tensor_version(gradient) + torch_internals.tensor_version(
+                shard
+            )
             return _GradientVersion(weakref.ref(shard.untyped_storage()), version)
     return None

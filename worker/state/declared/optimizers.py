@@ -17,11 +17,17 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     """Return the class and the parameter names of each optimizer among the items of a ``State``."""
     names: dict[int, str] = {}
     for root, module in values.items():
-        for name, parameter in module.named_parameters(root) if isinstance(module, nn.Module) else ():
+        for name, parameter in (
+            module.named_parameters(root) if isinstance(module, nn.Module) else ()
+        ):
             names.setdefault(id(parameter), name)
     return {
         name: SavedOptimizer(
-            kind_of(item), [[names.get(id(tensor), "") for tensor in group["params"]] for group in item.param_groups]
+            kind_of(item),
+            [
+                [names.get(id(tensor), "") for tensor in group["params"]]
+                for group in item.param_groups
+            ],
         )
         for name, item in values.items()
         if isinstance(item, torch.optim.Optimizer)
@@ -72,27 +78,41 @@ def _local_optimizer(item: Any) -> Any:
 
 def is_zero_redundancy(item: object) -> bool:
     """Return whether an object is a ``ZeroRedundancyOptimizer``, without importing that class."""
-    return isinstance(item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ()))
+    return isinstance(
+        item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
+    )
 
 
 def _replaces_state_on_load(item: object) -> bool:
     """Return whether an object is an optimizer whose ``load_state_dict()`` is known not to need its current state."""
     load = getattr(type(item), "load_state_dict", None)
-    is_known = load is torch.optim.Optimizer.load_state_dict or getattr(load, "__module__", "").startswith(
-        "bitsandbytes."
-    )
+    is_known = load is torch.optim.Optimizer.load_state_dict or getattr(
+        load, "__module__", ""
+    ).startswith("bitsandbytes.")
     return is_known and isinstance(item, torch.optim.Optimizer)
 
 
 def state_prefixes(paths: Iterable[str]) -> tuple[str, ...]:
     """Return where optimizer state begins among the paths of a state dict, in torch's nested or flattened format."""
-    return tuple({path.partition(".param_groups")[0] + ".state." for path in paths if ".param_groups" in path})
+    return tuple(
+        {
+            path.partition(".param_groups")[0] + ".state."
+            for path in paths
+            if ".param_groups" in path
+        }
+    )
 
 
-def numbered_parameters(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> Iterator[tuple[int, Any]]:
+def numbered_parameters(
+    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
+) -> Iterator[tuple[int, Any]]:
     """Return each parameter of an optimizer with its key in a state dict."""
     numbers = (number for group in state_dict["param_groups"] for number in group["params"])
-    return zip(numbers, (tensor for group in optimizer.param_groups for tensor in group["params"]), strict=True)
+    return zip(
+        numbers,
+        (tensor for group in optimizer.param_groups for tensor in group["params"]),
+        strict=True,
+    )
 
 
 def load(
@@ -104,15 +124,17 @@ def load(
 ) -> None:
     """Load an optimizer, and correct the dtypes, devices and memory formats of its tensors.
 
-    ``load_state_dict()`` converts the state to the dtype and the device of the parameter. That would round the fp32
-    moments of a bf16 parameter, and move offloaded moments to the accelerator. A fused optimizer also needs the
-    parameter's memory format, because it pairs elements by their position in memory.
+    ``load_state_dict()`` converts the state to the dtype and the device of the parameter. That
+    would round the fp32 moments of a bf16 parameter, and move offloaded moments to the accelerator.
+    A fused optimizer also needs the parameter's memory format, because it pairs elements by their
+    position in memory.
 
     Args:
         optimizer: The optimizer.
         load_state_dict: The function that loads it.
         state_dict: The saved state, which this function modifies.
-        moved: The parameters that the script has moved from the CPU to an accelerator. Their state follows them.
+        moved: The parameters that the script has moved from the CPU to an accelerator. Their state
+            follows them.
     """
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
         load_state_dict(state_dict)  # The optimizer has a format of its own.
@@ -128,7 +150,9 @@ def load(
                 state[key] = saved[key] = withheld.pop((number, key))
             if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
                 # Replacing the saved tensor frees it before the next one is converted.
-                state[key] = saved[key] = _corrected(state[key], saved[key], parameter, keep_on_host=keep_on_host)
+                state[key] = saved[key] = _corrected(
+                    state[key], saved[key], parameter, keep_on_host=keep_on_host
+                )
 
 
 def _withhold_from_conversion(
@@ -141,7 +165,9 @@ def _withhold_from_conversion(
         return {}
     withheld = {}
     for number, parameter in numbered_parameters(optimizer, state_dict):
-        saved = {} if parameter.is_cpu or parameter in moved else state_dict["state"].get(number, {})
+        saved = (
+            {} if parameter.is_cpu or parameter in moved else state_dict["state"].get(number, {})
+        )
         for key, value in saved.items():
             is_array = isinstance(value, torch.Tensor) and value.numel() > 1
             if is_array and (value.is_cpu or value.dtype != parameter.dtype):

@@ -12,7 +12,10 @@ from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 
 
 def with_saved_names(item: Any, coded: Sequence[Any]) -> Any:
-    """Return a view of a module with or without DDP's prefix, to match its saved state. Other items are unchanged."""
+    """Return a view of a module with or without DDP's prefix, to match its saved state.
+
+    Other items are unchanged.
+    """
     if coded[0] != "module" or not isinstance(item, nn.Module):
         return item
     paths = [path for path, leaf in leaves(coded[1], "") if tensor_index(leaf) is not None]

@@ -27,7 +27,11 @@ def capture(device: torch.device | None) -> RandomState:
     version, words, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state()
     backend = torch.get_device_module(device) if device is not None else None
-    accelerator = backend.get_rng_state(device) if backend is not None and hasattr(backend, "get_rng_state") else None
+    accelerator = (
+        backend.get_rng_state(device)
+        if backend is not None and hasattr(backend, "get_rng_state")
+        else None
+    )
     return RandomState(
         (version, array.array("I", words).tobytes(), gauss),
         (np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),
@@ -61,14 +65,20 @@ def preserved(device: torch.device | None) -> Iterator[None]:
 def digests(*states: RandomState) -> dict[str, int]:
     """Return a digest of each generator's sequence of states, by the name of its field."""
     return {
-        name: xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([getattr(state, name) for state in states]))
+        name: xxhash.xxh3_64_intdigest(
+            msgspec.msgpack.encode([getattr(state, name) for state in states])
+        )
         for name in RandomState.__struct_fields__
     }
 
 
 def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
     """Return the names of the generators whose :func:`digests` are equal on all ranks."""
-    return {name for name, digest in by_rank[0].items() if all(other[name] == digest for other in by_rank)}
+    return {
+        name
+        for name, digest in by_rank[0].items()
+        if all(other[name] == digest for other in by_rank)
+    }
 
 
 def merge(own: RandomState, saved: RandomState, names: Collection[str]) -> RandomState:

@@ -1,7 +1,8 @@
 """Loads the items of a ``State`` from a snapshot or a checkpoint.
 
-A job may fill its accelerator and the host's memory, so a restore avoids holding a tensor twice where that is safe.
-Weights are read directly into the tensors of their module, and tensors that are replaced are freed first.
+A job may fill its accelerator and the host's memory, so a restore avoids holding a tensor twice
+where that is safe. Weights are read directly into the tensors of their module, and tensors that are
+replaced are freed first.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ from .items import Items, accessors, is_data_source
 from .optional_wrapper import with_saved_names
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
-"""The exceptions with which ``load_state_dict()`` rejects a state that does not match its object."""
+"""The exceptions with which ``load_state_dict()`` rejects a state that does not match its
+object.
+"""
 
 
 class Saved(Protocol):
@@ -59,23 +62,31 @@ class Restorer:
     Args:
         items: The items.
         saved: The saved state.
-        unchecked: The items that may intentionally load other values than the saved ones. Their weights are changed
-            only by their own ``load_state_dict()``.
-        history: Shared by all restores from ``saved``, which then do not read tensors again that are still intact.
+        unchecked: The items that may intentionally load other values than the saved ones. Their
+            weights are changed only by their own ``load_state_dict()``.
+        history: Shared by all restores from ``saved``, which then do not read tensors again that
+            are still intact.
     """
 
     def __init__(
-        self, items: Items, saved: Saved, unchecked: Collection[str] = (), history: LoadHistory | None = None
+        self,
+        items: Items,
+        saved: Saved,
+        unchecked: Collection[str] = (),
+        history: LoadHistory | None = None,
     ) -> None:
         self._history = history or LoadHistory()
         self._may_repeat = False
-        # These tensors may still have the values that an earlier restore has loaded. The keys are saved indices.
+        # These tensors may still have the values that an earlier restore has loaded. The keys are
+        # saved indices.
         self._current: dict[int, torch.Tensor] = {}  # Of the item that is being loaded.
-        self._released: dict[int, torch.Tensor] = {}  # Optimizer state and gradients that were taken from their owners.
+        # Optimizer state and gradients that were taken from their owners.
+        self._released: dict[int, torch.Tensor] = {}
         self._reusable: set[int] = set()  # The released tensors that share no memory.
         self._hook_changed_weights = False
         self._unchecked = unchecked
-        self._items, self._saved = items, saved
+        self._items = items
+        self._saved = saved
         self._coded = saved.description.items
         self._stored = saved.description.tensors
         self._accelerator = items.accelerator()
@@ -87,7 +98,8 @@ class Restorer:
         }
         self._templates: dict[str, Any] = {}
         self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
-        self._overwritten: dict[Any, int] = {}  # The index of the saved tensor, by the `identity` of its target.
+        # The index of the saved tensor, by the `identity` of its target.
+        self._overwritten: dict[Any, int] = {}
         self._ignore_errors = False
 
     def restore(
@@ -100,15 +112,17 @@ class Restorer:
     ) -> None:
         """Load the named items.
 
-        Gradients are restored after the objects that hold tensors, because ``set_optimizer_state_dict`` loads no
-        tensors into a new optimizer if gradients exist. They are restored before all other objects, because that
-        function would otherwise initialize an optimizer that had not been used yet.
+        Gradients are restored after the objects that hold tensors, because
+        ``set_optimizer_state_dict`` loads no tensors into a new optimizer if gradients exist. They
+        are restored before all other objects, because that function would otherwise initialize an
+        optimizer that had not been used yet.
 
         Args:
             names: The items.
             ignore_errors: Whether to skip the items that cannot be loaded yet.
             is_final: False if the items will be restored again.
-            is_true_on_all: Combines a condition of all ranks. A final restore calls it exactly once.
+            is_true_on_all: Combines a condition of all ranks. A final restore calls it exactly
+                once.
 
         Raises:
             StateError: If an item does not exist, or rejects its state. The message names the item.
@@ -165,7 +179,10 @@ class Restorer:
                 raise
             raise StateError(
                 f"failed to restore {name}: {type(error).__name__}: {error}",
-                hint="create the object as in the run that saved it, or start a new run with --resume never",
+                hint=(
+                    "create the object as in the run that saved it, or start a new run with "
+                    "--resume never"
+                ),
             ) from error
         finally:
             self._current.clear()
@@ -185,7 +202,8 @@ class Restorer:
     def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> dict[int, torch.Tensor]:
         """Return the current tensors of an item by their saved indices, or none during its first restore.
 
-        ``read`` may run collectives, so whether it is called must not depend on this rank's tensors.
+        ``read`` may run collectives, so whether it is called must not depend on this rank's
+        tensors.
         """
         if name not in self._history.names:
             return {}
@@ -193,14 +211,20 @@ class Restorer:
 
     def _needs_device_memory(self, names: Collection[str]) -> bool:
         """Return whether a second copy of some objects needs more device memory than the largest tensor does."""
-        indices = {index for name in names for index in self._on_accelerator(self._coded[name][1]).values()}
-        return sum(self._stored[index].size for index in indices) > max((one.size for one in self._stored), default=0)
+        indices = {
+            index for name in names for index in self._on_accelerator(self._coded[name][1]).values()
+        }
+        return sum(self._stored[index].size for index in indices) > max(
+            (one.size for one in self._stored), default=0
+        )
 
     def _unshared(self, tensors: Mapping[int, torch.Tensor]) -> set[int]:
         """Return the indices of the tensors that share memory neither with each other nor with a declared tensor."""
         if not tensors:
             return set()
-        storages = {index: dtensors.local(tensor).untyped_storage() for index, tensor in tensors.items()}
+        storages = {
+            index: dtensors.local(tensor).untyped_storage() for index, tensor in tensors.items()
+        }
         users = collections.Counter([*storages.values(), *self._declared_storages()])
         return {index for index, storage in storages.items() if users[storage] == 1}
 
@@ -219,10 +243,13 @@ class Restorer:
 
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""
-        module, (_, coded_state, coded_extras) = self._object(name), self._coded[name]
+        module = self._object(name)
+        (_, coded_state, coded_extras) = self._coded[name]
         extra_indices = _tensor_indices(coded_extras)
         gradients = {index for path, index in extra_indices.items() if path.startswith(".grad.")}
-        gradients -= {index for path, index in extra_indices.items() if not path.startswith(".grad.")}
+        gradients -= {
+            index for path, index in extra_indices.items() if not path.startswith(".grad.")
+        }
         targets = {}
         if self._is_loaded_in_place(name, module):
             targets = self._module_targets(coded_state, module)
@@ -246,7 +273,8 @@ class Restorer:
         module_extras.load_buffers(
             module,
             extras,
-            transient=not self._saved.resized,  # A non-persistent buffer may depend on the rank or on the world size.
+            # A non-persistent buffer may depend on the rank or on the world size.
+            transient=not self._saved.resized,
             to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
         )
         if targets:
@@ -260,10 +288,13 @@ class Restorer:
     def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
         return name not in self._unchecked and _has_standard_load(module)
 
-    def _load_in_place(self, module: torch.nn.Module, state: Any, targets: Mapping[int, torch.Tensor]) -> None:
+    def _load_in_place(
+        self, module: torch.nn.Module, state: Any, targets: Mapping[int, torch.Tensor]
+    ) -> None:
         """Load a state that contains a module's own tensors, and read those again that a hook has changed.
 
-        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values into it afterward.
+        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
+        into it afterward.
         """
         own = {self._stored[index]: tensor for index, tensor in targets.items()}
         self._history.record(own)
@@ -284,8 +315,12 @@ class Restorer:
 
     def _load_gradients(self, name: str, extras: dict[str, Any]) -> None:
         indices = _tensor_indices(self._coded[name][2])
-        reused = {parameter: self._reuse(indices[f".grad.{parameter}"]) for parameter in extras["grad"]}
-        extras["grad"] |= {parameter: gradient for parameter, gradient in reused.items() if gradient is not None}
+        reused = {
+            parameter: self._reuse(indices[f".grad.{parameter}"]) for parameter in extras["grad"]
+        }
+        extras["grad"] |= {
+            parameter: gradient for parameter, gradient in reused.items() if gradient is not None
+        }
 
         def fill(parameter: str, target: torch.Tensor) -> None:
             if target is not reused[parameter]:
@@ -296,20 +331,29 @@ class Restorer:
     def _module_targets(self, coded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
         """Return the parameters and buffers into which ``load_state_dict()`` would copy saved tensors, by index.
 
-        As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that its hooks still run.
+        As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that
+        its hooks still run.
         """
         current = self._current_tensors(module.state_dict)
-        buffers = collections.Counter(_shard_identity(one) for _, one in module.named_buffers(remove_duplicate=False))
-        # A tied buffer may have separated from a non-persistent one, whose values would overwrite it.
+        buffers = collections.Counter(
+            _shard_identity(one) for _, one in module.named_buffers(remove_duplicate=False)
+        )
+        # A tied buffer may have separated from a non-persistent one, whose values would overwrite
+        # it.
         untied_buffers = {key for key, count in buffers.items() if count == 1}
         registered = untied_buffers.union(map(_shard_identity, module.parameters()))
-        own = {path: tensor for path, tensor in current.items() if _shard_identity(tensor) in registered}
+        own = {
+            path: tensor
+            for path, tensor in current.items()
+            if _shard_identity(tensor) in registered
+        }
         # The readers put these tensors elsewhere, so a target would not receive the saved values.
         kept = _kept_indices(coded)
         return {
             index: tensor
             for index, tensor in self._match(coded, own).items()
-            if index not in kept and _shard_identity(self._contained.get(index, tensor)) == _shard_identity(tensor)
+            if index not in kept
+            and _shard_identity(self._contained.get(index, tensor)) == _shard_identity(tensor)
         }
 
     def _match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
@@ -317,23 +361,32 @@ class Restorer:
         indices = {path: index for path, index in _tensor_indices(coded).items() if path in current}
         keys = {path: _shard_identity(current[path]) for path in indices}
         # Tensors that are tied at the start of a run may have separated.
-        sources = collections.Counter(key for key, _ in {(keys[path], index) for path, index in indices.items()})
+        sources = collections.Counter(
+            key for key, _ in {(keys[path], index) for path, index in indices.items()}
+        )
         return {
             index: current[path]
             for path, index in indices.items()
             if sources[keys[path]] == 1 and self._has_layout(current[path], index)
         }
 
-    def _weight_reader(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Callable[[int], torch.Tensor]:
+    def _weight_reader(
+        self, coded: Any, targets: Mapping[int, torch.Tensor]
+    ) -> Callable[[int], torch.Tensor]:
         """Return a reader for an object that copies its weights to the device itself, such as a module or an engine.
 
-        It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are moved first.
+        It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are
+        moved first.
         """
         kept = _kept_indices(coded)
 
         @functools.cache
         def read(index: int) -> torch.Tensor:
-            return self._read(index) if index in kept else self._read(index, on_device=False, target=targets.get(index))
+            return (
+                self._read(index)
+                if index in kept
+                else self._read(index, on_device=False, target=targets.get(index))
+            )
 
         return read
 
@@ -344,7 +397,11 @@ class Restorer:
 
     def _load(self, name: str) -> None:
         kind, value, *gradient = self._coded[name]
-        if kind in ("value", "declared value") and _tensor_indices(value) and not self._on_accelerator(value):
+        if (
+            kind in ("value", "declared value")
+            and _tensor_indices(value)
+            and not self._on_accelerator(value)
+        ):
             self._current = self._loaded_earlier(name, lambda: self._items.values[name])
         if kind == "unstarted loader":
             _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
@@ -352,7 +409,9 @@ class Restorer:
             self._load_object(name, value)
         elif kind == "declared value" and name in self._items.declared:
             declared = self._items.declared[name]
-            if isinstance(declared, dict | list | collections.deque) and self._on_accelerator(value):
+            if isinstance(declared, dict | list | collections.deque) and self._on_accelerator(
+                value
+            ):
                 declared.clear()
             if isinstance(declared, torch.Tensor):
                 saved = decode(value, functools.partial(self._read, target=declared))
@@ -369,9 +428,18 @@ class Restorer:
 
     def _load_object(self, name: str, coded: Any) -> None:
         item = accelerate_items.unwrap_optimizer(self._object(name))
-        # Only objects that the restore check also reads are read here. Held modules are loaded in place.
-        is_readable = self._coded[name][0] == "object" and name not in self._unchecked and not is_data_source(item)
-        if is_readable and not isinstance(item, HeldModules) and not optimizers.can_free_state(item):
+        # Only objects that the restore check also reads are read here. Held modules are loaded in
+        # place.
+        is_readable = (
+            self._coded[name][0] == "object"
+            and name not in self._unchecked
+            and not is_data_source(item)
+        )
+        if (
+            is_readable
+            and not isinstance(item, HeldModules)
+            and not optimizers.can_free_state(item)
+        ):
             self._current = self._loaded_earlier(name, accessors(item).read)
         state = self._decode_for(name, item, coded)
         self._current.clear()
@@ -383,19 +451,31 @@ class Restorer:
     def _moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
         """Return the parameters of an optimizer that were saved on the CPU and are now on an accelerator."""
         groups = getattr(optimizer, "param_groups", ())
-        candidates = {parameter for group in groups for parameter in group["params"] if not parameter.is_cpu}
+        candidates = {
+            parameter for group in groups for parameter in group["params"] if not parameter.is_cpu
+        }
         # The states of ring mode do not list their parameters.
         saved = self._saved.description.parameters or range(len(self._stored))
         on_host = {index for index in saved if self._stored[index].device == "cpu"}
         if not candidates or len(on_host) == len(saved):
             return candidates
         indices = self._weight_indices() if on_host else {}
-        return {parameter for parameter in candidates if indices.get(_shard_identity(parameter)) in on_host}
+        return {
+            parameter
+            for parameter in candidates
+            if indices.get(_shard_identity(parameter)) in on_host
+        }
 
     def _weight_indices(self) -> dict[Any, int]:
         """Return the saved index of each tensor of the declared modules and parameters, by its current identity."""
-        readers: dict[str, Callable[[], Any]] = {name: one.state_dict for name, one in self._items.modules().items()}
-        readers |= {name: one.detach for name, one in self._items.values.items() if isinstance(one, torch.nn.Parameter)}
+        readers: dict[str, Callable[[], Any]] = {
+            name: one.state_dict for name, one in self._items.modules().items()
+        }
+        readers |= {
+            name: one.detach
+            for name, one in self._items.values.items()
+            if isinstance(one, torch.nn.Parameter)
+        }
         indices = {}
         for name in sorted(readers.keys() & self._coded.keys()):
             saved = _tensor_indices(self._coded[name][1])
@@ -407,9 +487,10 @@ class Restorer:
     def _decode_for(self, name: str, item: Any, coded: Any) -> Any:
         """Return the argument for an object's ``load_state_dict()``, which may either copy or keep the tensors.
 
-        The object receives new tensors, because its current ones may share memory with anything in the script. Sharded
-        parameters and optimizer state have known owners, so they are overwritten and passed back, as
-        ``set_state_dict`` expects. For all other tensors, that is the last resort on a full device.
+        The object receives new tensors, because its current ones may share memory with anything in
+        the script. Sharded parameters and optimizer state have known owners, so they are
+        overwritten and passed back, as ``set_state_dict`` expects. For all other tensors, that is
+        the last resort on a full device.
         """
         if isinstance(item, deepspeed_items.EngineState):
             return decode(coded, self._weight_reader(coded, {}))
@@ -417,10 +498,18 @@ class Restorer:
             targets = self._match(coded, self._current_tensors(item.restore_targets))
             return decode(coded, self._weight_reader(coded, targets))
         indices = self._on_accelerator(coded)
-        indices |= {path: index for path, index in _tensor_indices(coded).items() if self._stored[index].sharded_like}
+        indices |= {
+            path: index
+            for path, index in _tensor_indices(coded).items()
+            if self._stored[index].sharded_like
+        }
         parameters = set(self._saved.description.parameters)
         prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
-        owned = {path: index for path, index in indices.items() if index in parameters or path.startswith(prefixes)}
+        owned = {
+            path: index
+            for path, index in indices.items()
+            if index in parameters or path.startswith(prefixes)
+        }
         is_sharded = any(self._stored[index].sharded_like for index in owned.values())
         targets = self._find_targets(item, owned) if is_sharded else {}
         with suppress(torch.OutOfMemoryError):
@@ -431,13 +520,16 @@ class Restorer:
             with suppress(torch.OutOfMemoryError):
                 return self._decode_into(coded, targets)
         report(
-            f"warning: the device has no memory for a second copy of {name}, so State overwrites its current tensors; "
-            "if they share memory with another object, create them with clone()"
+            f"warning: the device has no memory for a second copy of {name}, so State overwrites "
+            "its current tensors; if they share memory with another object, create them with "
+            "clone()"
         )
         return self._decode_into(coded, self._find_targets(item, indices))
 
     def _decode_into(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
-        return decode(coded, functools.cache(lambda index: self._read(index, target=targets.get(index))))
+        return decode(
+            coded, functools.cache(lambda index: self._read(index, target=targets.get(index)))
+        )
 
     def _find_targets(self, item: Any, indices: Mapping[str, int]) -> dict[int, torch.Tensor]:
         """Return the current tensors of an object that the saved tensors with the same paths may overwrite."""
@@ -451,10 +543,13 @@ class Restorer:
         for path, index in indices.items():
             if path not in current or not self._can_hold(current[path], index):
                 continue
-            # Tensors that share memory at the start of a run, such as a weight and its average, may have separated.
+            # Tensors that share memory at the start of a run, such as a weight and its average, may
+            # have separated.
             shard = dtensors.local(current[path])
             key = identity(shard)
-            is_shared = shard.untyped_storage() in declared or key in weights or index in weight_indices
+            is_shared = (
+                shard.untyped_storage() in declared or key in weights or index in weight_indices
+            )
             owner = weights.get(key) if is_shared else self._overwritten.setdefault(key, index)
             if owner == index:
                 targets[index] = current[path]
@@ -479,7 +574,11 @@ class Restorer:
 
     def _can_hold(self, tensor: torch.Tensor, index: int) -> bool:
         shard = dtensors.local(tensor)
-        return self._has_layout(tensor, index) and shard.is_contiguous() and shard.device == self._device(index)
+        return (
+            self._has_layout(tensor, index)
+            and shard.is_contiguous()
+            and shard.device == self._device(index)
+        )
 
     def _has_layout(self, tensor: torch.Tensor, index: int) -> bool:
         """Return whether a tensor is writable, and has the shape, the dtype and the sharding of a saved one."""
@@ -493,7 +592,11 @@ class Restorer:
 
     def _on_accelerator(self, coded: Any) -> dict[str, int]:
         """Return the indices of those tensors of a saved value that were on an accelerator, by path."""
-        return {path: index for path, index in _tensor_indices(coded).items() if self._stored[index].device != "cpu"}
+        return {
+            path: index
+            for path, index in _tensor_indices(coded).items()
+            if self._stored[index].device != "cpu"
+        }
 
     def _device(self, index: int) -> torch.device:
         return devices.resolve(self._stored[index], self._accelerator)
@@ -503,7 +606,9 @@ class Restorer:
             self._templates = dict(self._items.sharded_tensors())
         return self._templates.get(entry.sharded_like)
 
-    def _read(self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None) -> torch.Tensor:
+    def _read(
+        self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """Return a saved tensor, either in an existing tensor or in a new one on its saved device or on the host."""
         target = self._contained.get(index, target)
         if target is not None and self._has_layout(target, index):
@@ -512,7 +617,9 @@ class Restorer:
             return target
         if target is None and on_device and (reused := self._reuse(index)) is not None:
             return reused
-        tensor = self._allocate(index, self._device(index) if on_device and target is None else HOST)
+        tensor = self._allocate(
+            index, self._device(index) if on_device and target is None else HOST
+        )
         self._fill(index, tensor)
         if target is None:
             return tensor
@@ -520,7 +627,10 @@ class Restorer:
         return target
 
     def _reuse(self, index: int) -> torch.Tensor | None:
-        """Return a released tensor if it is intact and can replace a new one. A changed one is freed."""
+        """Return a released tensor if it is intact and can replace a new one.
+
+        A changed one is freed.
+        """
         tensor = self._released.get(index)
         if tensor is None or index not in self._reusable or not self._can_hold(tensor, index):
             return None
@@ -528,7 +638,10 @@ class Restorer:
         return tensor if self._history.intact({self._stored[index]: tensor}) else None
 
     def _fill(self, index: int, target: torch.Tensor) -> None:
-        """Give a tensor the saved values. They are read only if the result of an earlier restore is not intact."""
+        """Give a tensor the saved values.
+
+        They are read only if the result of an earlier restore is not intact.
+        """
         entry = self._stored[index]
         earlier = self._current.pop(index, self._released.pop(index, None))
         if earlier is None or not self._history.intact({entry: earlier}):
@@ -546,7 +659,9 @@ class Restorer:
 
 
 def _is_transient(error: Exception) -> bool:
-    return is_communication_error(error) or isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
+    return is_communication_error(error) or isinstance(
+        error, torch.OutOfMemoryError | torch.AcceleratorError
+    )
 
 
 def _shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
@@ -560,12 +675,18 @@ def _has_standard_load(module: torch.nn.Module) -> bool:
 
 def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return the gradients of a module by their paths in its extras."""
-    return {f".grad.{name}": one.grad for name, one in module.named_parameters() if one.grad is not None}
+    return {
+        f".grad.{name}": one.grad for name, one in module.named_parameters() if one.grad is not None
+    }
 
 
 def _kept_indices(coded: Any) -> set[int]:
     paths = _tensor_indices(coded)
-    return {index for path, index in paths.items() if "._extra_state" in path or path.startswith(".extras.")}
+    return {
+        index
+        for path, index in paths.items()
+        if "._extra_state" in path or path.startswith(".extras.")
+    }
 
 
 def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -576,7 +697,9 @@ def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
     missing, unexpected = module.load_state_dict(state, strict=False)
     unknown = sorted(set(unexpected) - module.state_dict().keys()) if unexpected else []
     problems = {"Missing": missing, "Unexpected": unknown}
-    if found := [f"{kind} key(s) in state_dict: {_quoted(keys)}" for kind, keys in problems.items() if keys]:
+    if found := [
+        f"{kind} key(s) in state_dict: {_quoted(keys)}" for kind, keys in problems.items() if keys
+    ]:
         raise RuntimeError("; ".join(found))
 
 
@@ -585,7 +708,9 @@ def _quoted(keys: list[str]) -> str:
 
 
 def _tensor_indices(coded: Any) -> dict[str, int]:
-    return {path: index for path, leaf in leaves(coded, "") if (index := tensor_index(leaf)) is not None}
+    return {
+        path: index for path, leaf in leaves(coded, "") if (index := tensor_index(leaf)) is not None
+    }
 
 
 def _update_in_place(declared: Any, saved: Any) -> Any:

@@ -26,7 +26,8 @@ def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> 
     if stale < max(_MIN_BYTES, _MIN_SHARE * total):
         return None
     return (
-        f"gradients that the optimizer has already applied make up {100 * stale / total:.0f} % of each snapshot and "
-        "checkpoint; unless the script uses them later, call optimizer.zero_grad() directly after optimizer.step() "
-        "(in Lightning, at the end of the optimizer_step hook)"
+        f"gradients that the optimizer has already applied make up {100 * stale / total:.0f} % of "
+        "each snapshot and checkpoint; unless the script uses them later, call "
+        "optimizer.zero_grad() directly after optimizer.step() (in Lightning, at the end of the "
+        "optimizer_step hook)"
     )

@@ -15,7 +15,8 @@ from .items import Items
 def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
     """Return a warning that names the trained parameters that a snapshot lacks, or None if it has all of them.
 
-    Only a snapshot shows this, because the ``state_dict()`` of any object may include a parameter or a copy of it.
+    Only a snapshot shows this, because the ``state_dict()`` of any object may include a parameter
+    or a copy of it.
     """
     storages = {tensor.untyped_storage() for tensor in captured.tensors}
     candidates = {}
@@ -27,10 +28,13 @@ def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
     shapes = {shard.shape for shard in candidates.values()}
     # A copy may be on another device, and checksums depend on the device.
     copies = {checksums([tensor.cpu()])[0] for tensor in captured.tensors if tensor.shape in shapes}
-    unsaved = [name for name, shard in candidates.items() if checksums([shard.cpu()])[0] not in copies]
+    unsaved = [
+        name for name, shard in candidates.items() if checksums([shard.cpu()])[0] not in copies
+    ]
     if not unsaved:
         return None
     return (
-        f"warning: an optimizer updates {format_count(len(unsaved), 'parameter')} that State does not save, and that a "
-        f"restart would reset: {format_names(unsaved, 3)}; pass each such parameter or its module to State"
+        f"warning: an optimizer updates {format_count(len(unsaved), 'parameter')} that State does "
+        f"not save, and that a restart would reset: {format_names(unsaved, 3)}; pass each such "
+        "parameter or its module to State"
     )

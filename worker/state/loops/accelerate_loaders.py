@@ -1,8 +1,8 @@
 """Resumes a loader that Accelerate has prepared. Importing this module does not import Accelerate.
 
-Such a loader iterates over a loader of torch, its ``base_dataloader``, and stays one batch ahead so that it can
-announce the last one. When a step ends, the next batch has therefore been loaded already, with the generator states of
-an earlier moment.
+Such a loader iterates over a loader of torch, its ``base_dataloader``, and stays one batch ahead so
+that it can announce the last one. When a step ends, the next batch has therefore been loaded
+already, with the generator states of an earlier moment.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ class PrefetchState(TypedDict):
     """The saved state of an :class:`AccelerateIterator`."""
 
     epoch: int
-    before_fetch: bytes  # The global generators before the prefetched batch was loaded. Empty if workers loaded it.
+    # The global generators before the prefetched batch was loaded. Empty if workers loaded it.
+    before_fetch: bytes
     exhausted: bool
 
 
@@ -43,7 +44,8 @@ def samples_per_step(loader: Any) -> int:
     if not is_prepared(loader):
         return skipping.samples_per_step(loader)
     base = loader.base_dataloader
-    if _is(loader, "DataLoaderDispatcher"):  # Rank 0 reads the batches of all ranks, one after the other.
+    # Rank 0 reads the batches of all ranks, one after the other.
+    if _is(loader, "DataLoaderDispatcher"):
         if not isinstance(base.dataset, IterableDataset) or not base.batch_size:
             return 0
         return int(base.batch_size * (1 if loader.split_batches else loader.state.num_processes))
@@ -52,35 +54,46 @@ def samples_per_step(loader: Any) -> int:
     is_independent = type(batches) is BatchSampler and (
         type(batches.sampler) is SequentialSampler or _is(batches.sampler, "SeedableRandomSampler")
     )
-    return int(loader.total_batch_size) if is_independent and not loader.use_stateful_dataloader else 0
+    return (
+        int(loader.total_batch_size) if is_independent and not loader.use_stateful_dataloader else 0
+    )
 
 
 def rest_of_epoch(base: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
     """Return a loader over this rank's share of the samples that follow the first ``samples_done`` of the epoch."""
     shard: Any = base.batch_sampler
     whole = _unsharded(shard)
-    rest: Any = BatchSampler(_SamplesAfter(whole.sampler, samples_done), whole.batch_size, whole.drop_last)
+    rest: Any = BatchSampler(
+        _SamplesAfter(whole.sampler, samples_done), whole.batch_size, whole.drop_last
+    )
     if shard is not whole:
-        rest = type(shard)(rest, shard.num_processes, shard.process_index, shard.split_batches, shard.even_batches)
+        rest = type(shard)(
+            rest, shard.num_processes, shard.process_index, shard.split_batches, shard.even_batches
+        )
     return skipping.with_sampler(base, rest)
 
 
 class AccelerateIterator:
     """Yields the same batches as ``iter(loader)``, and can save its position.
 
-    When it resumes, the generators must be in the states that they had at the start of the epoch, and the caller must
-    restore the global ones again after :meth:`skip` or :meth:`replay`.
+    When it resumes, the generators must be in the states that they had at the start of the epoch,
+    and the caller must restore the global ones again after :meth:`skip` or :meth:`replay`.
 
     Args:
         loader: A loader that Accelerate has prepared.
-        open_source: Returns an iterator over its ``base_dataloader`` that has skipped the given number of batches.
+        open_source: Returns an iterator over its ``base_dataloader`` that has skipped the given
+            number of batches.
         saved: The state to resume from.
     """
 
-    def __init__(self, loader: Any, open_source: Callable[[int], Iterator[Any]], saved: PrefetchState | None) -> None:
+    def __init__(
+        self, loader: Any, open_source: Callable[[int], Iterator[Any]], saved: PrefetchState | None
+    ) -> None:
         if saved is not None:
             loader.set_epoch(saved["epoch"])
-        self._loader, self._open_source, self._saved = loader, open_source, saved
+        self._loader = loader
+        self._open_source = open_source
+        self._saved = saved
         self._epoch: int = loader.iteration
         self._batches: Iterator[Any] = iter(loader)
         self._position = 0
@@ -95,7 +108,9 @@ class AccelerateIterator:
         """Return the next batch."""
         if not self._loader.num_workers:
             self._before_fetch = random_state.capture(None)
-        batch = next(self._batches) if self._has_started else self._start(lambda: self._open_source(0))
+        batch = (
+            next(self._batches) if self._has_started else self._start(lambda: self._open_source(0))
+        )
         self._position += 1
         return batch
 
@@ -126,17 +141,24 @@ class AccelerateIterator:
         """Return what is needed, besides the number of consumed batches, to continue."""
         return PrefetchState(
             epoch=self._epoch,
-            before_fetch=b"" if self._before_fetch is None else msgspec.msgpack.encode(self._before_fetch),
+            before_fetch=b""
+            if self._before_fetch is None
+            else msgspec.msgpack.encode(self._before_fetch),
             exhausted=self._has_started and self._loader.end_of_dataloader,
         )
 
     def _restore_generators(self) -> None:
         if self._saved is not None and self._saved["before_fetch"]:
-            self._before_fetch = msgspec.msgpack.decode(self._saved["before_fetch"], type=RandomState)
+            self._before_fetch = msgspec.msgpack.decode(
+                self._saved["before_fetch"], type=RandomState
+            )
             random_state.restore(self._before_fetch, None)
 
     def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
-        """Return the first batch. While the loader fetches it, the loader asks its source for an iterator."""
+        """Return the first batch.
+
+        While the loader fetches it, the loader asks its source for an iterator.
+        """
         self._has_started = True
         base = self._loader.base_dataloader
         self._loader.base_dataloader = WithIterator(base, open_source)
@@ -150,7 +172,8 @@ class WithIterator:
     """Forwards everything to a loader, except for ``iter()``, which calls ``create``."""
 
     def __init__(self, loader: Any, create: Callable[[], Iterator[Any]]) -> None:
-        self._loader, self._create = loader, create
+        self._loader = loader
+        self._create = create
 
     def __getattr__(self, name: str) -> Any:
         """Return the attribute of the loader."""
@@ -169,7 +192,8 @@ class _SamplesAfter:
     """A sampler without its first indices."""
 
     def __init__(self, sampler: Any, count: int) -> None:
-        self._sampler, self._count = sampler, count
+        self._sampler = sampler
+        self._count = count
 
     def __len__(self) -> int:
         return max(0, len(self._sampler) - self._count)

@@ -24,42 +24,48 @@ if TYPE_CHECKING:
     from reknit.worker.state.declared.items import Items
 
 _MAX_SITES = 16
-_EPOCH_INCREMENTS = (1, 2)  # A loader that starts worker processes calls `iter()` on its sampler twice.
+# A loader that starts worker processes calls `iter()` on its sampler twice.
+_EPOCH_INCREMENTS = (1, 2)
 
 DRAWS_GLOBALLY = (
-    "it draws from a global random generator, so replaying it may yield other items; pass a DataLoader "
-    "to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
+    "it draws from a global random generator, so replaying it may yield other items; pass a "
+    "DataLoader to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
 )
 _DREW_WHILE_SKIPPING = (
-    "loading its consumed batches again drew from a global or declared generator, so their order was not compared; "
-    "the order can differ only if it depends on a generator from which the training steps draw too"
+    "loading its consumed batches again drew from a global or declared generator, so their order "
+    "was not compared; the order can differ only if it depends on a generator from which the "
+    "training steps draw too"
 )
 _PARTLY_EQUAL = (
-    "some fields of its batches had other values when they were loaded again; if the dataset has its own random "
-    "generator, declare it in State"
+    "some fields of its batches had other values when they were loaded again; if the dataset has "
+    "its own random generator, declare it in State"
 )
 _USED_EARLIER = (
-    "if an earlier training has used the same object, its generators and counters have returned to their initial "
-    "values; create a loader for each training"
+    "if an earlier training has used the same object, its generators and counters have returned "
+    "to their initial values; create a loader for each training"
 )
 _SHARED_LOADER = (
-    "a loop continues with the generators or counters that another loop has left in its loader; a resume between "
-    "these loops may reset them, so that earlier shuffles repeat; to prevent that, declare the generators in State, "
-    "or create a loader for each training"
+    "a loop continues with the generators or counters that another loop has left in its loader; "
+    "a resume between these loops may reset them, so that earlier shuffles repeat; to prevent "
+    "that, declare the generators in State, or create a loader for each training"
 )
 _ONLY_WHILE_IN_USE = (
-    "it takes turns with other loaders or is also iterated elsewhere, so its generators and counters are saved only "
-    "while its loop runs; declare the generators in State, or derive the order from the epoch"
+    "it takes turns with other loaders or is also iterated elsewhere, so its generators and "
+    "counters are saved only while its loop runs; declare the generators in State, or derive the "
+    "order from the epoch"
 )
 
 
 class SiteState(TypedDict):
     """What the earlier loops at a :class:`_Site` have left behind."""
 
-    at_end: list[SavedVariable]  # The variables that the latest loop has changed, unless a loop is running.
-    between_loops: dict[str, Literal["kept", "reset", "changed"]]  # What happens to each of them, by its first path.
+    # The variables that the latest loop has changed, unless a loop is running.
+    at_end: list[SavedVariable]
+    # What happens to each of them, by its first path.
+    between_loops: dict[str, Literal["kept", "reset", "changed"]]
     lengths: dict[str, int | None]
-    is_length_exact: bool | None  # Whether each complete loop has yielded as many items as `len()` announced.
+    # Whether each complete loop has yielded as many items as `len()` announced.
+    is_length_exact: bool | None
 
 
 class SavedLoop(TypedDict):
@@ -67,8 +73,10 @@ class SavedLoop(TypedDict):
 
     variables: list[SavedVariable]
     order: SavedOrder
-    lengths: list[dict[str, int | None]]  # At the start of the loop and at the snapshot, since a dataset may grow.
-    running_loaders: list[str]  # The paths of wrapped loaders whose persistent workers an earlier loop had started.
+    # At the start of the loop and at the snapshot, since a dataset may grow.
+    lengths: list[dict[str, int | None]]
+    # The paths of wrapped loaders whose persistent workers an earlier loop had started.
+    running_loaders: list[str]
     sites: dict[int, SiteState]
 
 
@@ -77,7 +85,9 @@ class _Site:
     """The first, second or a later inner loop in each iteration of an enclosing loop."""
 
     state: SiteState = dataclasses.field(
-        default_factory=lambda: SiteState(at_end=[], between_loops={}, lengths={}, is_length_exact=None)
+        default_factory=lambda: SiteState(
+            at_end=[], between_loops={}, lengths={}, is_length_exact=None
+        )
     )
     follows_restart: bool = False  # No loop has started from its beginning here since the restart.
     histories: set[History] | None = None  # Those of the latest loop in this process.
@@ -90,12 +100,15 @@ class OrderContext:
 
     items: Items
     coordinator: Coordinator
-    warn: Callable[[object, str], None]  # Called with an iterable and the reason why it may not resume exactly.
+    # Called with an iterable and the reason why it may not resume exactly.
+    warn: Callable[[object, str], None]
     histories: Histories
 
     def generator_states(self) -> object:
         """Return a value that changes with each draw from a global or a declared generator."""
-        return random_state.capture(self.items.accelerator()), of_value(self.items.generator_states())
+        return random_state.capture(self.items.accelerator()), of_value(
+            self.items.generator_states()
+        )
 
     def is_declared(self, value: object) -> bool:
         """Return whether an object is an item of the ``State``."""
@@ -103,16 +116,22 @@ class OrderContext:
 
 
 class DataOrder:
-    """The data order of one loop. Either :meth:`start` or :meth:`resume` must precede the creation of its iterator.
+    """The data order of one loop.
+
+    Either :meth:`start` or :meth:`resume` must precede the creation of its iterator.
 
     Args:
         context: What all loops share.
         iterable: The argument of ``state.loop()``.
-        enclosing: The data order of the enclosing loop, which keeps the state of this pipeline between epochs.
-        ordinal: The number of loops that have started in the current iteration of the enclosing loop.
+        enclosing: The data order of the enclosing loop, which keeps the state of this pipeline
+            between epochs.
+        ordinal: The number of loops that have started in the current iteration of the enclosing
+            loop.
     """
 
-    def __init__(self, context: OrderContext, iterable: Any, enclosing: DataOrder | None, ordinal: int) -> None:
+    def __init__(
+        self, context: OrderContext, iterable: Any, enclosing: DataOrder | None, ordinal: int
+    ) -> None:
         self._context = context
         self._iterable = iterable
         self._pipeline = Pipeline(iterable)
@@ -127,16 +146,23 @@ class DataOrder:
         source = accelerate_loaders.source(iterable)
         is_prepared = accelerate_loaders.is_prepared(iterable)
         self.wrapped_loaders = {
-            path: loader for path, loader in self._pipeline.loaders.items() if loader is not source and not is_prepared
+            path: loader
+            for path, loader in self._pipeline.loaders.items()
+            if loader is not source and not is_prepared
         }
         """The loaders whose iterators a wrapper creates, by path."""
-        self.digest = OrderDigest(context.generator_states, only_first_item=not self._pipeline.has_dataset)
+        self.digest = OrderDigest(
+            context.generator_states, only_first_item=not self._pipeline.has_dataset
+        )
         self.has_dataset = self._pipeline.has_dataset
         self.has_other_dataset = False
         """Whether the loop resumes although the length of a dataset has changed."""
 
     def start(self) -> None:
-        """Start from the first item. After a restart, restore what the previous epoch had left in the pipeline."""
+        """Start from the first item.
+
+        After a restart, restore what the previous epoch had left in the pipeline.
+        """
         site = self._site
         self._must_be_complete = site.follows_restart and bool(site.state["is_length_exact"])
         site.follows_restart = False
@@ -150,8 +176,13 @@ class DataOrder:
         self._record_start()
 
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
-        """Return the pipeline to the start of the saved epoch. This may draw from the global generators."""
-        self._sites = {ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()}
+        """Return the pipeline to the start of the saved epoch.
+
+        This may draw from the global generators.
+        """
+        self._sites = {
+            ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()
+        }
         self._context.histories.unclaimed += [
             variable
             for state in saved["sites"].values()
@@ -159,12 +190,19 @@ class DataOrder:
             if state["between_loops"][variable["paths"][0]] == "kept"
         ]
         pairs = self._context.histories.match(self._pipeline, saved["variables"])
-        restorable = [pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)]
+        restorable = [
+            pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)
+        ]
         with self.protecting_workers():
             for path in saved["running_loaders"]:
                 loader = self.wrapped_loaders.get(path)
-                if loader is not None and loader.persistent_workers and not _has_running_workers(loader):
-                    iter(loader)  # Only the first iterator of such a loader draws a seed before its sampler does.
+                if (
+                    loader is not None
+                    and loader.persistent_workers
+                    and not _has_running_workers(loader)
+                ):
+                    # Only the first iterator of such a loader draws a seed before its sampler does.
+                    iter(loader)
         for pair in restorable:
             pipeline_state.restore(*pair)
         self._record_start()
@@ -173,11 +211,14 @@ class DataOrder:
         """Compare the lengths of the datasets with the saved ones. This is collective.
 
         Raises:
-            StateError: If a length has changed on any rank, unless the job has ``--allow-dataset-change``.
+            StateError: If a length has changed on any rank, unless the job has
+                ``--allow-dataset-change``.
         """
         coordinator = self._context.coordinator
         group = coordinator.group
-        change = None if may_depend_on_world_size else _changed_length(saved["lengths"], self._lengths)
+        change = (
+            None if may_depend_on_world_size else _changed_length(saved["lengths"], self._lengths)
+        )
         if (change := group.first(change, tuple[int, int])) is None:
             return
         before, now = change
@@ -186,9 +227,12 @@ class DataOrder:
         if not coordinator.allows_dataset_change:
             raise StateError(
                 f"{problem}, so {consequence}; no state was lost",
-                hint="to accept that and continue from this step, add --allow-dataset-change to `reknit run` (with "
-                "--resume latest if the job has no --job); to keep the order, restore the previous length, for "
-                "example by replacing a damaged sample instead of deleting it",
+                hint=(
+                    "to accept that and continue from this step, add --allow-dataset-change to "
+                    "`reknit run` (with --resume latest if the job has no --job); to keep the "
+                    "order, restore the previous length, for example by replacing a damaged "
+                    "sample instead of deleting it"
+                ),
             )
         group.report(f"warning: {problem}, so {consequence}")
         coordinator.note_change(Condition.DATASET)
@@ -205,9 +249,10 @@ class DataOrder:
         outcome = self.digest.conclude(consumed)
         if outcome is Outcome.DIFFERENT:
             context.coordinator.report_difference(
-                f"the data order of the {self._name} is not the one that was consumed before the restart, so this "
-                "epoch may repeat some samples and omit others. Likely cause: the data or the batch size has changed, "
-                "or the order depends on a value that State cannot find; derive the order from the epoch"
+                f"the data order of the {self._name} is not the one that was consumed before the "
+                "restart, so this epoch may repeat some samples and omit others. Likely cause: "
+                "the data or the batch size has changed, or the order depends on a value that "
+                "State cannot find; derive the order from the epoch"
             )
         elif outcome is Outcome.PARTLY_EQUAL:
             context.warn(self._iterable, _PARTLY_EQUAL)
@@ -216,8 +261,11 @@ class DataOrder:
         elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
             context.coordinator.note_data_order_checked()
         is_exact = self._site.state["is_length_exact"]
-        # A length may be an estimate. Until an epoch has confirmed it, it counts only if no digest could be compared.
-        self._must_be_complete = skipping.saves_position(self._iterable) if is_exact is None else is_exact
+        # A length may be an estimate. Until an epoch has confirmed it, it counts only if no digest
+        # could be compared.
+        self._must_be_complete = (
+            skipping.saves_position(self._iterable) if is_exact is None else is_exact
+        )
 
     @contextmanager
     def protecting_workers(self) -> Iterator[None]:
@@ -235,8 +283,9 @@ class DataOrder:
         if self._must_be_complete and count < total:
             self._must_be_complete = False
             self._context.coordinator.report_difference(
-                f"the {self._name} yielded only {count} of its {total} batches in an epoch after the restart. Likely "
-                "cause: its saved position is ahead of training, or omits buffered samples"
+                f"the {self._name} yielded only {count} of its {total} batches in an epoch after "
+                "the restart. Likely cause: its saved position is ahead of training, or omits "
+                "buffered samples"
             )
 
     def end(self, count: int, total: int | None) -> None:
@@ -248,15 +297,23 @@ class DataOrder:
         for reading in self._context.histories.read(at_start):
             if increment := reading.digest - at_start[reading.variable]:
                 state["at_end"].append(reading.save())
-                # Until the next epoch shows otherwise, only a position within the epoch is assumed to start again.
+                # Until the next epoch shows otherwise, only a position within the epoch is assumed
+                # to start again.
                 counts_epochs = increment in _EPOCH_INCREMENTS and increment < count
                 is_kept = reading.variable.kind is not Kind.INTEGER or counts_epochs
-                state["between_loops"].setdefault(reading.variable.paths[0], "kept" if is_kept else "reset")
+                state["between_loops"].setdefault(
+                    reading.variable.paths[0], "kept" if is_kept else "reset"
+                )
                 reading.history.changes_in_loop |= is_kept and count > 0
 
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
-        """Return the state after ``consumed`` items. A loop that has ``ended`` is not iterated again by a resume."""
-        readings = self._context.histories.read(self._pipeline.variables) if ended else self._at_start
+        """Return the state after ``consumed`` items.
+
+        A loop that has ``ended`` is not iterated again by a resume.
+        """
+        readings = (
+            self._context.histories.read(self._pipeline.variables) if ended else self._at_start
+        )
         return SavedLoop(
             variables=pipeline_state.save(readings),
             order=self.digest.state_dict(consumed),
@@ -287,7 +344,8 @@ class DataOrder:
         histories = self._context.histories
         pairs = histories.match(self._pipeline, histories.unclaimed)
         is_initial = any(current.digest == saved["initial"] for current, saved in pairs)
-        # Each call of a Trainer prepares a new loader, and a declared Accelerator restores the loaders of a script.
+        # Each call of a Trainer prepares a new loader, and a declared Accelerator restores the
+        # loaders of a script.
         if is_initial and not accelerate_loaders.is_prepared(self._iterable):
             self._context.warn(self._iterable, _USED_EARLIER)
 
@@ -302,8 +360,9 @@ class DataOrder:
             site.state["between_loops"][path] = "reset" if current.is_initial else "changed"
             if path in site.restored_paths:
                 self._context.coordinator.report_difference(
-                    f"State restored {self._name}{path.rpartition(':')[0]} as the previous epoch had left it, but the "
-                    "script changes that value between epochs, so one epoch may have had another data order"
+                    f"State restored {self._name}{path.rpartition(':')[0]} as the previous epoch "
+                    "had left it, but the script changes that value between epochs, so one epoch "
+                    "may have had another data order"
                 )
         site.restored_paths.clear()
 
@@ -313,10 +372,13 @@ class DataOrder:
         self._at_start = context.histories.read(self._pipeline.variables)
         context.histories.claim(self._at_start)
         self._running_loaders = self._find_running_loaders()
-        is_covered = accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
+        is_covered = (
+            accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
+        )
         returning = [one for one in self._at_start if one.history not in (site.histories or ())]
         is_shared = any(
-            one.history.changes_in_loop and not context.is_declared(one.variable.owner) for one in returning
+            one.history.changes_in_loop and not context.is_declared(one.variable.owner)
+            for one in returning
         )
         if is_shared and not is_covered:
             if site.histories is None:
@@ -328,7 +390,9 @@ class DataOrder:
         site.state["lengths"] = self._lengths
 
     def _find_running_loaders(self) -> list[str]:
-        return [path for path, loader in self.wrapped_loaders.items() if _has_running_workers(loader)]
+        return [
+            path for path, loader in self.wrapped_loaders.items() if _has_running_workers(loader)
+        ]
 
 
 def _has_running_workers(loader: Any) -> bool:
@@ -337,7 +401,9 @@ def _has_running_workers(loader: Any) -> bool:
     return torch_internals.persistent_iterator(loader) is not None
 
 
-def _changed_length(saved: list[dict[str, int | None]], current: dict[str, int | None]) -> tuple[int, int] | None:
+def _changed_length(
+    saved: list[dict[str, int | None]], current: dict[str, int | None]
+) -> tuple[int, int] | None:
     """Return the saved and the current length of the first dataset that has none of its saved lengths."""
     for path, now in current.items():
         known = [length for lengths in saved if (length := lengths.get(path)) is not None]

@@ -17,26 +17,34 @@ from .resizability import Resizable
 from .wrapped_loaders import WrappedLoader
 
 Moment = tuple[bytes, dict[str, Any]]
-"""The serialized global RNG state, and the scalars and generators in ``State``, at one point of the script."""
+"""The serialized global RNG state, and the scalars and generators in ``State``, at one point of the
+script.
+"""
 
 
 class Frame(msgspec.Struct, kw_only=True):
     """The saved position of one ``state.loop()`` call."""
 
-    ordinal: int  # The number of loops that started before this one in the same iteration of the enclosing loop.
-    at_start: RandomState  # Before the iterator was created. A shuffling loader draws its seed from it.
+    # The number of loops that started before this one in the same iteration of the enclosing loop.
+    ordinal: int
+    # Before the iterator was created. A shuffling loader draws its seed from it.
+    at_start: RandomState
     fingerprint: int  # A digest of the iterable.
     started: int = 0  # The number of iterations that have started.
     samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
     samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
     ended: bool = False
-    was_left: bool = False  # The script has ended the loop early, so its remaining items must not be used.
-    at_first_item: RandomState | None = None  # If other code ran after the iterator was created. A sampler draws here.
+    # The script has ended the loop early, so its remaining items must not be used.
+    was_left: bool = False
+    # If other code ran after the iterator was created. A sampler draws here.
+    at_first_item: RandomState | None = None
     length: int | None = None
     encloses_loops: bool = False
-    fetches_ahead: bool = False  # A framework has fetched the latest item, but has not trained on it yet.
+    # A framework has fetched the latest item, but has not trained on it yet.
+    fetches_ahead: bool = False
     continues_stream: bool = False  # The previous loop over the same stream was left early.
-    is_converted: bool = False  # `started` is an estimate, because the epoch began at another world size.
+    # `started` is an estimate, because the epoch began at another world size.
+    is_converted: bool = False
 
     @property
     def consumed(self) -> int:
@@ -46,7 +54,9 @@ class Frame(msgspec.Struct, kw_only=True):
     @property
     def is_inside_epoch(self) -> bool:
         """Whether a resume must continue in the middle of the iterable."""
-        return not self.ended and bool(self.consumed or self.samples_before or self.continues_stream)
+        return not self.ended and bool(
+            self.consumed or self.samples_before or self.continues_stream
+        )
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -54,7 +64,8 @@ class Position(msgspec.Struct, frozen=True):
 
     frames: list[Frame]
     random: RandomState
-    has_rng_tracker: bool = False  # Whether DTensor has already synchronized the generators of the ranks.
+    # Whether DTensor has already synchronized the generators of the ranks.
+    has_rng_tracker: bool = False
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -66,16 +77,22 @@ class Loop:
     order: DataOrder
     replay: bool  # Whether a resume must load the consumed batches again.
     resizable: Resizable = False
-    before_fetch: Any = None  # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
+    # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
+    before_fetch: Any = None
     is_exhausted: bool = False
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
-    wrapped: WrappedLoader | None = None  # The loader inside the iterable, if it can be redistributed.
+    # The loader inside the iterable, if it can be redistributed.
+    wrapped: WrappedLoader | None = None
     fetched: int = 0  # The number of items that this process has requested.
-    prefetching: AccelerateIterator | None = None  # The iterator, if Accelerate has prepared the loader.
-    batches: LoaderIterator | None = None  # The iterator, if it saves the generators of worker processes.
+    # The iterator, if Accelerate has prepared the loader.
+    prefetching: AccelerateIterator | None = None
+    # The iterator, if it saves the generators of worker processes.
+    batches: LoaderIterator | None = None
     at_iteration: Moment | None = None  # Before the body of the current iteration.
     inner_loops: list[Moment | None] = dataclasses.field(default_factory=list)
-    """For each inner loop that started in the current iteration, the state at the time it exited."""
+    """For each inner loop that started in the current iteration, the state at the time it
+    exited.
+    """
 
     @property
     def total(self) -> int | None:

@@ -1,8 +1,9 @@
 """Resumes a ``DataLoader`` with worker processes exactly, without loading the batches that were consumed.
 
-Each batch is sent together with the generator states of the worker that loaded it. Batch ``i`` is always loaded by
-worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A resume advances the sampler to the
-start of the current round, restores each worker's generators, and loads only the batches of that round again.
+Each batch is sent together with the generator states of the worker that loaded it. Batch ``i`` is
+always loaded by worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A
+resume advances the sampler to the start of the current round, restores each worker's generators,
+and loads only the batches of that round again.
 """
 
 from __future__ import annotations
@@ -29,16 +30,22 @@ class LoaderState(TypedDict):
     """The saved state of a :class:`LoaderIterator`."""
 
     start: int  # The first batch of the current round.
-    workers: list[bytes]  # Each worker's generators before that round. Empty if it has not loaded a batch yet.
-    indices: list[tuple[bool, Any]]  # What the sampler has yielded since then, including the prefetched batches.
-    seed_source: bytes  # If an earlier epoch started the workers, the state of the generator that seeded them.
+    # Each worker's generators before that round. Empty if it has not loaded a batch yet.
+    workers: list[bytes]
+    # What the sampler has yielded since then, including the prefetched batches.
+    indices: list[tuple[bool, Any]]
+    # If an earlier epoch started the workers, the state of the generator that seeded them.
+    seed_source: bytes
 
 
 class LoaderIterator:
-    """Yields the same batches as ``iter(loader)``, and can save its position. It does not modify the loader.
+    """Yields the same batches as ``iter(loader)``, and can save its position.
 
-    When it resumes, the global generators and those of the loader must be in the states that they had at the start of
-    the epoch. The caller must restore the global generators again after it has consumed the repeated batches.
+    It does not modify the loader.
+
+    When it resumes, the global generators and those of the loader must be in the states that they
+    had at the start of the epoch. The caller must restore the global generators again after it has
+    consumed the repeated batches.
 
     Args:
         loader: A loader over a map-style dataset, with at least one worker process.
@@ -47,12 +54,16 @@ class LoaderIterator:
     """
 
     def __init__(
-        self, loader: DataLoader[Any], saved: LoaderState | None = None, observe: Observe = unobserved
+        self,
+        loader: DataLoader[Any],
+        saved: LoaderState | None = None,
+        observe: Observe = unobserved,
     ) -> None:
         saved = saved or fresh_state(loader, 0)
         self.position = self._start = saved["start"]
         self._latest, self._before_round = list(saved["workers"]), list(saved["workers"])
-        self._seed_source, self._is_first_epoch = saved["seed_source"], not saved["seed_source"]
+        self._seed_source = saved["seed_source"]
+        self._is_first_epoch = not saved["seed_source"]
         generator = loader.generator or torch.default_generator
         self._sampler = _RecordingSampler(skipping.index_sampler(loader), generator)
         self._loader = skipping.with_sampler(
@@ -100,7 +111,8 @@ class LoaderIterator:
         """Start another epoch with the same persistent workers."""
         self.finish_epoch()
         self.position = self._start = 0
-        self._before_round, self._is_first_epoch = list(self._latest), False
+        self._before_round = list(self._latest)
+        self._is_first_epoch = False
         self._sampler.open(0, [], observe)
         self._batches = iter(self._loader)
 
@@ -118,13 +130,20 @@ class LoaderIterator:
         return LoaderState(
             start=self._start,
             workers=self._before_round,
-            indices=list(itertools.takewhile(lambda packed: packed[1] is not None, map(_pack, recent))),
+            indices=list(
+                itertools.takewhile(lambda packed: packed[1] is not None, map(_pack, recent))
+            ),
             seed_source=b"" if self._is_first_epoch else self._seed_source,
         )
 
     def next_epoch_state(self) -> LoaderState:
-        """Return the state from which the next epoch of persistent workers starts. Call :meth:`finish_epoch` first."""
-        return LoaderState(start=0, workers=list(self._latest), indices=[], seed_source=self._seed_source)
+        """Return the state from which the next epoch of persistent workers starts.
+
+        Call :meth:`finish_epoch` first.
+        """
+        return LoaderState(
+            start=0, workers=list(self._latest), indices=[], seed_source=self._seed_source
+        )
 
     def _start_idle_workers(self, generator: torch.Generator) -> None:
         """Start persistent workers with their original seed. Only their first epoch draws one."""
@@ -139,18 +158,24 @@ class LoaderIterator:
 def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
     """Return a state from which the batch ``index`` can be loaded by workers whose generators are newly seeded."""
     count = loader.num_workers
-    return LoaderState(start=index - index % count, workers=[b""] * count, indices=[], seed_source=b"")
+    return LoaderState(
+        start=index - index % count, workers=[b""] * count, indices=[], seed_source=b""
+    )
 
 
 class _RecordingSampler:
-    """Skips the first indices of a sampler, and remembers the latest ones. It is empty until it is opened.
+    """Skips the first indices of a sampler, and remembers the latest ones.
 
-    A sampler may draw each index from a global generator when the loader prefetches it. These draws cannot be repeated
-    without the training steps between them, so the saved indices take their place.
+    It is empty until it is opened.
+
+    A sampler may draw each index from a global generator when the loader prefetches it. These draws
+    cannot be repeated without the training steps between them, so the saved indices take their
+    place.
     """
 
     def __init__(self, inner: Iterable[Any], generator: torch.Generator) -> None:
-        self.inner, self._generator = inner, generator
+        self.inner = inner
+        self._generator = generator
         self.recent: list[Any] = []
         self.seed_source = b""
         self.differs = self._is_open = False
@@ -161,7 +186,12 @@ class _RecordingSampler:
 
     def open(self, skip: int, saved: list[Any], observe: Observe) -> None:
         self._observe = observe
-        self._is_open, self._skip, self._saved, self.recent = True, skip, collections.deque(saved), []
+        self._is_open, self._skip, self._saved, self.recent = (
+            True,
+            skip,
+            collections.deque(saved),
+            [],
+        )
 
     def close(self) -> None:
         self._is_open = False
@@ -170,13 +200,16 @@ class _RecordingSampler:
         if self._is_open:
             self._iterator = self._observe(iter(self.inner))
             # The loader draws the seed of its workers after the first call.
-            self.seed_source = self.seed_source or random_state.to_bytes(self._generator.get_state())
+            self.seed_source = self.seed_source or random_state.to_bytes(
+                self._generator.get_state()
+            )
         return self
 
     def __next__(self) -> Any:
         if not self._is_open:
             raise StopIteration
-        if self._skip:  # Not in `__iter__`, because a lazy sampler must draw after the loader has drawn its seed.
+        # Not in `__iter__`, because a lazy sampler must draw after the loader has drawn its seed.
+        if self._skip:
             skipping.advance(self._iterator, self._skip)
             self._skip = 0
         if self._saved:
@@ -195,7 +228,8 @@ class _CollateWithGenerators:
         self._collate = collate
 
     def __call__(self, samples: Any) -> tuple[Any, int, bytes]:
-        batch, worker = self._collate(samples), get_worker_info()
+        batch = self._collate(samples)
+        worker = get_worker_info()
         assert worker is not None
         return batch, worker.id, msgspec.msgpack.encode(random_state.capture(None))
 
@@ -204,18 +238,22 @@ class _RestoreGenerators:
     """A ``worker_init_fn`` that calls the loader's own function, and then restores the worker's generators."""
 
     def __init__(self, original: Callable[[int], None] | None, states: list[bytes]) -> None:
-        self._original, self._states = original, states
+        self._original = original
+        self._states = states
 
     def __call__(self, worker: int) -> None:
         if self._original is not None:
             self._original(worker)
         if self._states[worker]:
-            random_state.restore(msgspec.msgpack.decode(self._states[worker], type=RandomState), None)
+            random_state.restore(
+                msgspec.msgpack.decode(self._states[worker], type=RandomState), None
+            )
 
 
 def _pack(index: Any) -> tuple[bool, Any]:
     """Return whether an index was encoded as bytes, and the value to save, which is ``None`` if it cannot be saved."""
-    if type(index) is list and set(map(type, index)) == {int}:  # The usual case must not cost time for each sample.
+    # The usual case must not cost time for each sample.
+    if type(index) is list and set(map(type, index)) == {int}:
         with suppress(OverflowError):
             return True, msgspec.msgpack.encode(index)
     return False, index if _is_plain(index) else None
@@ -239,4 +277,8 @@ def _is_equal(drawn: Any, saved: Any) -> bool:
         return False
     if isinstance(saved, list | tuple):
         return len(drawn) == len(saved) and all(map(_is_equal, drawn, saved))
-    return bool(drawn.tolist() == saved.tolist() if isinstance(saved, np.ndarray | torch.Tensor) else drawn == saved)
+    return bool(
+        drawn.tolist() == saved.tolist()
+        if isinstance(saved, np.ndarray | torch.Tensor)
+        else drawn == saved
+    )

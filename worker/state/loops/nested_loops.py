@@ -1,6 +1,7 @@
 """Tracks the position of nested ``state.loop()`` calls, and restores that position after a restart.
 
-One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken between steps.
+One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken
+between steps.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ from .wrapped_loaders import WrappedLoader
 END = object()
 """The result of :meth:`Loops.advance` after the last item."""
 _STEPS_UNTIL_INNERMOST = 100
-"""Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep short steps fast."""
+"""Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep
+short steps fast.
+"""
 
 _REPLAYED_STREAM = (
     "a stream that was passed to state.loop() cannot save its position, so a resume must read all consumed items "
@@ -55,19 +58,24 @@ _REPLAYED_STREAM = (
 )
 
 _CONSECUTIVE_INNER_LOOPS = (
-    "an iteration contains several state.loop() calls; after a restart in a later one, the code between them runs "
-    "again with later weights, so if that code saves or evaluates the model, make the enclosing loop a plain loop"
+    "an iteration contains several state.loop() calls; after a restart in a later one, the code "
+    "between them runs again with later weights, so if that code saves or evaluates the model, "
+    "make the enclosing loop a plain loop"
 )
 
 _REPEATED_WITH_LATER_WEIGHTS = (
-    "the code after a finished inner state.loop() ran again with the restored weights, so any model file or score "
-    "that it wrote may be wrong; if it writes one, make the enclosing loop a plain loop"
+    "the code after a finished inner state.loop() ran again with the restored weights, so any "
+    "model file or score that it wrote may be wrong; if it writes one, make the enclosing loop a "
+    "plain loop"
 )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Resume:
-    """What was saved about the iterator of a loop. Everything is ``None`` for a loop that starts anew."""
+    """What was saved about the iterator of a loop.
+
+    Everything is ``None`` for a loop that starts anew.
+    """
 
     position: Any = None  # The `state_dict()` of an iterable that has one.
     workers: LoaderState | None = None
@@ -89,7 +97,8 @@ class Loops:
         self._options = Options()
         self._saved: SavedState | None = None  # `None` once the saved position is reached.
         self._open: list[Loop] = []
-        self._has_raised = False  # Whether a loop has raised an exception since the latest iteration started.
+        # Whether a loop has raised an exception since the latest iteration started.
+        self._has_raised = False
         self._histories = Histories()
         self._loaders = WorkerLoaders({}, self._warn)
         self._transfer = PositionTransfer(coordinator, self._open, self._warn)
@@ -112,23 +121,32 @@ class Loops:
         return self._coordinator.trainings.is_skipped
 
     def start_training(self, items: Items, options: Options) -> None:
-        """Look for the saved state of the next training, before its outermost loop starts. This is collective."""
+        """Look for the saved state of the next training, before its outermost loop starts.
+
+        This is collective.
+        """
         if self._open:
             raise UsageError(
-                "a Trainer or the loop of another State cannot start inside a running state.loop() or Trainer",
-                hint="use a plain loop over the folds or stages, such as `for fold in range(5)`; a restart skips the "
-                "finished ones",
+                "a Trainer or the loop of another State cannot start inside a running "
+                "state.loop() or Trainer",
+                hint=(
+                    "use a plain loop over the folds or stages, such as `for fold in range(5)`; "
+                    "a restart skips the finished ones"
+                ),
             )
         coordinator = self._coordinator
         self._items = items
         self._options = options
         self._device = items.accelerator()
         if items.lacks_optimizer():
-            coordinator.group.report("warning: State has a trainable model but no optimizer, whose state would be lost")
+            coordinator.group.report(
+                "warning: State has a trainable model but no optimizer, whose state would be lost"
+            )
         if items.lacks_accelerator():
             coordinator.group.report(
-                "warning: State has an optimizer of Accelerate but not the Accelerator, so the accumulation counter, "
-                "the gradient scaler and the epochs of the loaders would be lost; add accelerator=accelerator"
+                "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
+                "accumulation counter, the gradient scaler and the epochs of the loaders would "
+                "be lost; add accelerator=accelerator"
             )
         self.skipped_steps = SkippedSteps(coordinator)
         self._saved = coordinator.start_training(items, options)
@@ -147,7 +165,9 @@ class Loops:
                 coordinator.batches.resume(self._saved, self._values.get("batches", {}))
             self._find_shared_generators()
             self._restore_rng_tracker()
-            self._loaders = WorkerLoaders({} if self._saved.resized else self._values["idle_loaders"], self._warn)
+            self._loaders = WorkerLoaders(
+                {} if self._saved.resized else self._values["idle_loaders"], self._warn
+            )
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
@@ -156,7 +176,9 @@ class Loops:
         self._saved = None
         self._coordinator.end_training()
 
-    def run(self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False) -> Iterator[Any]:
+    def run(
+        self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
+    ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
         siblings = self._siblings(depth)
@@ -168,14 +190,17 @@ class Loops:
             self._return_to(siblings[ordinal])
             self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
             return
-        loop = self.enter(iterable, wrapped_loaders.find(iterable), replay=replay, resizable=resizable)
+        loop = self.enter(
+            iterable, wrapped_loaders.find(iterable), replay=replay, resizable=resizable
+        )
         try:
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
             if not depth:
                 self.save_end(loop, resumable=loop.frame.was_left)
         except GeneratorExit:
-            # The copy would wait for the prefetched batches of a loader that has failed or timed out.
+            # The copy would wait for the prefetched batches of a loader that has failed or timed
+            # out.
             if not depth and not self._has_raised:
                 self.hold_end(loop, on_all_ranks=False)
             raise
@@ -193,12 +218,21 @@ class Loops:
         replay: bool = False,
         resizable: Resizable = False,
     ) -> Loop:
-        """Start a loop inside the open ones. If the saved state was taken in this loop, restore it."""
+        """Start a loop inside the open ones.
+
+        If the saved state was taken in this loop, restore it.
+        """
         depth = len(self._open)
         siblings = self._siblings(depth)
         context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
         order = DataOrder(context, iterable, self._open[-1].order if depth else None, len(siblings))
-        loop = Loop(iterable, self._begin_frame(iterable, order, depth, len(siblings)), order, replay, resizable)
+        loop = Loop(
+            iterable,
+            self._begin_frame(iterable, order, depth, len(siblings)),
+            order,
+            replay,
+            resizable,
+        )
         if depth:
             self._open[-1].frame.encloses_loops = True
         if wrapped is not None:
@@ -222,11 +256,16 @@ class Loops:
         return loop
 
     def advance(self, loop: Loop, *, encloses_loops: bool) -> Any:
-        """Start the next iteration and return its item, or ``END``. ``encloses_loops`` is true if it may do so."""
+        """Start the next iteration and return its item, or ``END``.
+
+        ``encloses_loops`` is true if it may do so.
+        """
         self._transfer.before_fetch(loop)
         if (item := self._next(loop)) is END:
             loop.is_exhausted = True
-            loop.order.check_exhausted(loop.frame.started, None if loop.frame.is_converted else loop.total)
+            loop.order.check_exhausted(
+                loop.frame.started, None if loop.frame.is_converted else loop.total
+            )
             return END
         loop.frame.started += 1
         if self._saved is not None:
@@ -254,42 +293,62 @@ class Loops:
         loop.frame.at_first_item = random_state.capture(self._device)
 
     def complete_step(self, *, first: bool, resumable: bool) -> None:
-        """Count a step, and save the state if that is due. See :meth:`Coordinator.step_completed`."""
+        """Count a step, and save the state if that is due.
+
+        See :meth:`Coordinator.step_completed`.
+        """
         self._changes.step_completed(self._items)
         if self.milestones.workload is None and self._open:
             positions = [(loop.iterable, loop.remaining) for loop in self._open]
             self.milestones.workload = workload.of_loops(positions, self.group.size)
         # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
         earlier_epochs = (
-            self._open[-2].frame.started - 1 if len(self._open) > 1 else len(self._coordinator.trainings.earlier)
+            self._open[-2].frame.started - 1
+            if len(self._open) > 1
+            else len(self._coordinator.trainings.earlier)
         )
         self._coordinator.step_completed(
-            self._locate, first=first, resumable=resumable and self._can_save(), is_later_epoch=earlier_epochs > 0
+            self._locate,
+            first=first,
+            resumable=resumable and self._can_save(),
+            is_later_epoch=earlier_epochs > 0,
         )
 
     def start_step(self) -> None:
         """Record that the weights are about to change, so that an earlier evaluation no longer describes them."""
         if self.is_skipped:
             raise UsageError(
-                "a finished training cannot be extended, because the saved run has already started a later one",
-                hint="restore its previous number of steps or epochs, or start a new run with --resume never",
+                "a finished training cannot be extended, because the saved run has already "
+                "started a later one",
+                hint=(
+                    "restore its previous number of steps or epochs, or start a new run with "
+                    "--resume never"
+                ),
             )
         self._coordinator.keep_best.discard()
         if self._saved is None:
             self.guard.step_starts()
 
     def save_end(self, loop: Loop, *, resumable: bool) -> None:
-        """Write a checkpoint after an outermost loop has ended. See :meth:`Coordinator.loop_ended`."""
+        """Write a checkpoint after an outermost loop has ended.
+
+        See :meth:`Coordinator.loop_ended`.
+        """
         loop.frame.ended = True
         self._coordinator.loop_ended(self._locate, resumable=resumable)
 
     def hold_end(self, loop: Loop, *, on_all_ranks: bool) -> None:
-        """Copy the state with which an outermost loop is left. See :meth:`Coordinator.hold_final_state`."""
+        """Copy the state with which an outermost loop is left.
+
+        See :meth:`Coordinator.hold_final_state`.
+        """
         if self._saved is None and loop in self._open:
             del self._open[1:]
             loop.frame.ended = True
             loop.frame.was_left = True
-            self._coordinator.hold_final_state(lambda: self._locate(collective=False), on_all_ranks=on_all_ranks)
+            self._coordinator.hold_final_state(
+                lambda: self._locate(collective=False), on_all_ranks=on_all_ranks
+            )
 
     def finish_saving(self) -> None:
         """Wait for the replication of the latest snapshot, and commit a checkpoint that is being written."""
@@ -300,7 +359,8 @@ class Loops:
         if loop in self._open:
             depth = self._open.index(loop)
             if depth:
-                # If a device error is ending the loop, reading the device's generator raises that error again.
+                # If a device error is ending the loop, reading the device's generator raises that
+                # error again.
                 with suppress(torch.AcceleratorError):
                     self._siblings(depth)[loop.frame.ordinal] = self._moment()
                     loop.order.end(loop.frame.started, loop.total)
@@ -326,7 +386,9 @@ class Loops:
         if self._saved is None:
             return True
         target = self._target.frames[-1]
-        return not target.started or bool(target.samples_per_step and accelerate_loaders.samples_per_step(iterable))
+        return not target.started or bool(
+            target.samples_per_step and accelerate_loaders.samples_per_step(iterable)
+        )
 
     def _can_return(self) -> bool:
         """Return whether a resume could enter the current iterations of the enclosing loops again."""
@@ -342,56 +404,79 @@ class Loops:
         return self._open[depth - 1].inner_loops if depth else []
 
     def _iterate(self, loop: Loop, depth: int) -> Iterator[Any]:
-        first, steps_in_a_row = True, 0
+        first = True
+        steps_in_a_row = 0
         if self._saved is None:
-            self._coordinator.batches.loop_starts(self._coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch)
+            self._coordinator.batches.loop_starts(
+                self._coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
+            )
         iterations = self.skipped_steps.enter_loop([one.frame.ordinal for one in self._open])
         if not loop.frame.started and self._saved is None:
             self._coordinator.offer_resize(self._locate, resumable=self._can_save())
         if loop.frame.started and iterations["has_steps"] and not iterations["has_inner_loop"]:
             self.skipped_steps.warn_if_none_runs(loop.remaining)
         elif not loop.frame.started and iterations["has_steps"]:
-            self._coordinator.inner_loop_starts(self._locate, resumable=self._can_resume_before_first_item(loop))
-        while (item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)) is not END:
+            self._coordinator.inner_loop_starts(
+                self._locate, resumable=self._can_resume_before_first_item(loop)
+            )
+        while (
+            item := self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)
+        ) is not END:
             self.start_step()
             self._has_raised = False
-            skips = self._saved is None and self.skipped_steps.skips(iterations, loop.iterable, loop.frame.started)
+            skips = self._saved is None and self.skipped_steps.skips(
+                iterations, loop.iterable, loop.frame.started
+            )
             if not skips:
                 yield item
             if loop not in self._open:
                 raise UsageError(
-                    "two state.loop() iterators are interleaved, but they must be nested or consecutive",
+                    "two state.loop() iterators are interleaved, but they must be nested or "
+                    "consecutive",
                     hint="wrap only one of them, or combine them in one dataset",
                 )
             del self._open[depth + 1 :]
             if self._saved is not None:
                 break
-            # The code after a loop may use the variables of its last iteration, so one iteration must remain.
+            # The code after a loop may use the variables of its last iteration, so one iteration
+            # must remain.
             last = loop.total == loop.frame.started
             if loop.inner_loops:
-                self._coordinator.outer_iteration_completed(self._locate, resumable=not last and self._can_return())
+                self._coordinator.outer_iteration_completed(
+                    self._locate, resumable=not last and self._can_return()
+                )
             else:
                 iterations["has_steps"] = True
                 self.skipped_steps.warn_if_missed()
                 is_last_to_run = last or self.skipped_steps.covers_rest(loop.remaining)
                 self._coordinator.batches.iteration_completed(
-                    self._coordinator.step + 1, loop.frame.samples_per_step or None, is_last=last, is_skipped=skips
+                    self._coordinator.step + 1,
+                    loop.frame.samples_per_step or None,
+                    is_last=last,
+                    is_skipped=skips,
                 )
-                self.complete_step(first=first or skips, resumable=not is_last_to_run or loop.total == 1)
+                self.complete_step(
+                    first=first or skips, resumable=not is_last_to_run or loop.total == 1
+                )
             steps_in_a_row = 0 if loop.inner_loops else steps_in_a_row + 1
-            first = skips  # The duration of a skipped step must not determine the next coordination point.
+            # The duration of a skipped step must not determine the next coordination point.
+            first = skips
         if self._saved is not None:
             raise StateError(
-                f"cannot resume at step {self._saved.step}: the script did not return to the loop that saved it",
-                hint="after a restart, the script must run the same loops with the same lengths; pass any variable "
-                "that controls a loop to reknit.State",
+                f"cannot resume at step {self._saved.step}: the script did not return to the loop "
+                "that saved it",
+                hint=(
+                    "after a restart, the script must run the same loops with the same lengths; "
+                    "pass any variable that controls a loop to reknit.State"
+                ),
             )
 
     def _begin_frame(self, iterable: Any, order: DataOrder, depth: int, ordinal: int) -> Frame:
         if self._saved is None:
             order.start()
         else:
-            self._find_shared_generators()  # The enclosing iteration may have seeded the generators again.
+            # The enclosing iteration may have seeded the generators again.
+            self._find_shared_generators()
             order.resume(self._values["orders"][depth], rank_is_new=self._saved.rank_is_new)
             self._restore_random(self._target.frames[depth].at_start)
         return Frame(
@@ -407,7 +492,9 @@ class Loops:
 
         For the innermost saved loop, this also restores the training state.
         """
-        saved, frame, source = self._saved, loop.frame, accelerate_loaders.source(loop.iterable)
+        saved = self._saved
+        frame = loop.frame
+        source = accelerate_loaders.source(loop.iterable)
         if saved is None:
             return self._start(loop, source, _Resume()), skipping.length(loop.iterable)
         target = self._target.frames[depth]
@@ -418,7 +505,9 @@ class Loops:
         frame.encloses_loops = target.encloses_loops or not innermost
         frame.is_converted = target.is_converted
         self._transfer.require_saved_size(loop, target, saved)
-        comparing = self._check_data(loop, target) if innermost and not target.ended else nullcontext()
+        comparing = (
+            self._check_data(loop, target) if innermost and not target.ended else nullcontext()
+        )
         if frame.samples_per_step and target.samples_per_step:
             source = self._redistribute(loop, source, target)
         elif saved.resized:
@@ -427,14 +516,19 @@ class Loops:
         if not target.ended or isinstance(source, Sequence):
             position = None
             if innermost:
-                position = self._transfer.position_to_load(loop, target, self._values, resized=saved.resized)
-            resume = _Resume(position, self._saved_loader(loop, depth), self._saved_prefetching(loop, depth))
+                position = self._transfer.position_to_load(
+                    loop, target, self._values, resized=saved.resized
+                )
+            resume = _Resume(
+                position, self._saved_loader(loop, depth), self._saved_prefetching(loop, depth)
+            )
             with comparing:
                 iterator = self._start(loop, source, resume)
         if innermost:
             self._finish_resume(loop)
             if not saved.resized:
-                frame.fingerprint = skipping.fingerprint(loop.iterable)  # A declared list has just been restored.
+                # A declared list has just been restored.
+                frame.fingerprint = skipping.fingerprint(loop.iterable)
                 self._check_fingerprint(loop, target)
         return iterator, skipping.length(source)
 
@@ -463,7 +557,8 @@ class Loops:
         if self._saved.resized and not target.ended:
             self._transfer.check_wrapper(loop, self._saved)
         if not skipping.is_indexed(source):
-            frame.started, frame.samples_before = frame.samples_before // frame.samples_per_step, 0
+            frame.started = frame.samples_before // frame.samples_per_step
+            frame.samples_before = 0
             return source
         module = accelerate_loaders if accelerate_loaders.is_prepared(loop.iterable) else skipping
         return module.rest_of_epoch(source, frame.samples_before)
@@ -478,14 +573,16 @@ class Loops:
     def _saved_loader(self, loop: Loop, depth: int) -> LoaderState | None:
         """Return the state from which a loader with worker processes resumes, or ``None`` if it must load again."""
         assert self._saved is not None
-        loader, frame = loop.iterable, loop.frame
+        loader = loop.iterable
+        frame = loop.frame
         if not isinstance(loader, DataLoader) or not loader.num_workers:
             return None
         state: LoaderState | None = self._values["loaders"][depth]
         is_changed = frame.samples_per_step != self._target.frames[depth].samples_per_step or (
             state is not None
             and (
-                len(state["workers"]) != loader.num_workers or (state["seed_source"] and not loader.persistent_workers)
+                len(state["workers"]) != loader.num_workers
+                or (state["seed_source"] and not loader.persistent_workers)
             )
         )
         if self._saved.resized or is_changed or loop.order.has_other_dataset:
@@ -521,14 +618,17 @@ class Loops:
             return iter(iterable)
         saved = resume.workers
         digest = loop.order.digest
-        loop.batches = None if loop.replay else self._loaders.start_epoch(iterable, saved, digest.indices)
+        loop.batches = (
+            None if loop.replay else self._loaders.start_epoch(iterable, saved, digest.indices)
+        )
         if loop.batches is not None and saved is not None:
             skipping.advance(loop.batches, count - loop.batches.position)
             if loop.batches.sampler_differs:
                 self._warn(
                     iterable,
-                    "its sampler yielded other indices after the restart; the prefetched batches were restored, but "
-                    "later ones may differ; give the sampler its own generator, seeded from the epoch",
+                    "its sampler yielded other indices after the restart; the prefetched batches "
+                    "were restored, but later ones may differ; give the sampler its own "
+                    "generator, seeded from the epoch",
                 )
             return loop.batches
 
@@ -547,17 +647,27 @@ class Loops:
         return iterator
 
     def _next(self, loop: Loop) -> Any:
-        """Return the loop's next item. For one of the first items, warn if producing it consumed the global RNG."""
-        iterable, iterator = loop.iterable, loop.iterator
+        """Return the loop's next item.
+
+        For one of the first items, warn if producing it consumed the global RNG.
+        """
+        iterable = loop.iterable
+        iterator = loop.iterator
         loop.fetched += 1
-        # A wrapper may start its loader, which draws the seed of its workers, when the first batch is requested.
+        # A wrapper may start its loader, which draws the seed of its workers, when the first batch
+        # is requested.
         is_wrapped = loop.prefetching is not None or bool(loop.order.wrapped_loaders)
         if is_wrapped and loop.fetched == 1:
             with loop.order.protecting_workers():
                 return next(iterator, END)
         check = loop.fetched == (2 if is_wrapped else 1)
         loads_elsewhere = isinstance(iterable, DataLoader) and iterable.num_workers
-        if not check or loads_elsewhere or skipping.is_indexed(iterable) or skipping.saves_position(iterable):
+        if (
+            not check
+            or loads_elsewhere
+            or skipping.is_indexed(iterable)
+            or skipping.saves_position(iterable)
+        ):
             return next(iterator, END)
         before = random_state.capture(None)
         item = next(iterator, END)
@@ -577,12 +687,18 @@ class Loops:
     def _check_fingerprint(self, loop: Loop, target: Frame) -> None:
         if loop.frame.fingerprint != target.fingerprint:
             raise StateError(
-                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from the saved one",
-                hint="compute it only from constants, declared scalars and random generators that State saves",
+                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from "
+                "the saved one",
+                hint=(
+                    "compute it only from constants, declared scalars and random generators that "
+                    "State saves"
+                ),
             )
 
     def _moment(self) -> Moment:
-        return msgspec.msgpack.encode(random_state.capture(self._device)), self._items.small_values()
+        return msgspec.msgpack.encode(
+            random_state.capture(self._device)
+        ), self._items.small_values()
 
     def _return_to(self, moment: Moment | None) -> None:
         if moment is not None:
@@ -590,10 +706,15 @@ class Loops:
             self._items.restore_small_values(moment[1])
 
     def _finish_resume(self, loop: Loop) -> None:
-        saved, group = self._saved, self._coordinator.group
+        saved = self._saved
+        group = self._coordinator.group
         assert saved is not None
         names = saved.description.items.keys() - {LOOPS}
-        iterated = {name for name in names if any(self._items.values.get(name) is one.iterable for one in self._open)}
+        iterated = {
+            name
+            for name in names
+            if any(self._items.values.get(name) is one.iterable for one in self._open)
+        }
         if skipping.saves_position(
             loop.iterable
         ):  # It has been loaded already, and would resume in the next epoch again.
@@ -601,17 +722,27 @@ class Loops:
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}))
         restorer = self._restorer(saved)
         restorer.restore(names, is_true_on_all=group.is_true_on_all)
-        check_restored(self._items, saved, names - iterated - self._options.skip_restore_check, group)
+        check_restored(
+            self._items, saved, names - iterated - self._options.skip_restore_check, group
+        )
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._target.random)
-        self._coordinator.optimizer_steps.restored(self._items, inside_accumulation=saved.header.inside_accumulation)
+        self._coordinator.optimizer_steps.restored(
+            self._items, inside_accumulation=saved.header.inside_accumulation
+        )
         if saved.resized and not self.is_skipped:
-            has_same_iterations = 0 < loop.frame.samples_per_step == self._target.frames[-1].samples_per_step
-            prepared_schedulers.resize(self._items, saved, group, has_same_iterations=has_same_iterations)
+            has_same_iterations = (
+                0 < loop.frame.samples_per_step == self._target.frames[-1].samples_per_step
+            )
+            prepared_schedulers.resize(
+                self._items, saved, group, has_same_iterations=has_same_iterations
+            )
         self._saved = None
         saved.close()
         if saved.resized and not self.is_skipped:
-            self._transfer.warn_about_items({name: self._items.values.get(name) for name in names - iterated})
+            self._transfer.warn_about_items(
+                {name: self._items.values.get(name) for name in names - iterated}
+            )
         is_adjusted = saved.resized and self._options.on_resize is not None
         if not self.is_skipped and not is_adjusted:
             self._changes.optimizers_restored(self._items, self._values.get("script"))
@@ -623,13 +754,15 @@ class Loops:
     def _restore_early(self) -> None:
         """Restore the saved objects that can already be loaded, before the script reaches the saved loop position.
 
-        Errors are ignored, because the script may still add objects or parameter groups on its way there.
+        Errors are ignored, because the script may still add objects or parameter groups on its way
+        there.
         """
         assert self._saved is not None
         self._coordinator.bucket_orders.restore(self._values.get("buckets", {}), early=True)
         names = self._saved.description.items.keys() - {LOOPS}
         if self._saved.resized or self._values["iterable"] is None:
-            names -= set(self._values.get("iterable_names", ()))  # Its loop decides whether the position is valid.
+            # Its loop decides whether the position is valid.
+            names -= set(self._values.get("iterable_names", ()))
         self._restorer(self._saved).restore(names, ignore_errors=True, is_final=False)
 
     def _restorer(self, saved: SavedState) -> Restorer:
@@ -638,42 +771,61 @@ class Loops:
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from overwriting the restored generator with that of rank 0."""
         assert self._saved is not None
-        # After a resize, DTensor must synchronize the generators of the new mesh, as it does in a new run.
+        # After a resize, DTensor must synchronize the generators of the new mesh, as it does in a
+        # new run.
         if self._saved.resized or not self._target.has_rng_tracker:
             return
         sharded: list[Any] = list(filter(dtensors.is_dtensor, self._items.parameters()))
-        meshes = [tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"]
+        meshes = [
+            tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"
+        ]
         if not meshes:
             return
         if problem := RNG_TRACKER.problem():
-            self.report(f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}")
+            self.report(
+                f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}"
+            )
         else:
             torch_internals.create_rng_tracker(meshes[0])
 
     def _find_shared_generators(self) -> None:
-        """If the job has grown, find the generators that the script keeps equal on all ranks. This is collective."""
+        """If the job has grown, find the generators that the script keeps equal on all ranks.
+
+        This is collective.
+        """
         assert self._saved is not None
         group = self._coordinator.group
         if group.size > self._saved.world_size:
             digests = random_state.digests(random_state.capture(self._device), self._target.random)
-            self._shared_generators = random_state.shared_generators(group.all_gather(digests, dict[str, int]))
+            self._shared_generators = random_state.shared_generators(
+                group.all_gather(digests, dict[str, int])
+            )
 
     def _restore_random(self, state: RandomState) -> None:
         if self._saved is None:
             return
         if self._saved.rank_is_new:
             # A new rank must draw the same numbers as an existing rank only where all ranks do so.
-            state = random_state.merge(random_state.capture(self._device), state, self._shared_generators)
+            state = random_state.merge(
+                random_state.capture(self._device), state, self._shared_generators
+            )
         random_state.restore(state, self._device)
 
     def _locate(self, *, collective: bool = True) -> tuple[bytes, Any]:
         frames = [loop.frame for loop in self._open]
-        position = Position(frames, random_state.capture(self._device), torch_internals.has_rng_tracker())
+        position = Position(
+            frames, random_state.capture(self._device), torch_internals.has_rng_tracker()
+        )
         active = [None if loop.frame.ended else loop.batches for loop in self._open]
         values = {
             "loaders": [None if batches is None else batches.state_dict() for batches in active],
-            "prefetching": [loop.prefetching and loop.prefetching.state_dict() for loop in self._open],
-            "orders": [loop.order.state_dict(loop.frame.started, ended=loop.frame.ended) for loop in self._open],
+            "prefetching": [
+                loop.prefetching and loop.prefetching.state_dict() for loop in self._open
+            ],
+            "orders": [
+                loop.order.state_dict(loop.frame.started, ended=loop.frame.ended)
+                for loop in self._open
+            ],
             "idle_loaders": self._loaders.idle_states(active),
             "iterations": [loop.at_iteration for loop in self._open[:-1]],
             "siblings": [self._siblings(depth) for depth in range(len(self._open))],
@@ -687,4 +839,6 @@ class Loops:
 
     def _warn(self, iterable: object, reason: str) -> None:
         if reason:
-            self.group.report_once(f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}")
+            self.group.report_once(
+                f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
+            )

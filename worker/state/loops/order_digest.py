@@ -38,7 +38,8 @@ class Outcome(enum.Enum):
 
     UNKNOWN = enum.auto()
     EQUAL = enum.auto()
-    PARTLY_EQUAL = enum.auto()  # For example, the labels are equal, but the augmented images are not.
+    # For example, the labels are equal, but the augmented images are not.
+    PARTLY_EQUAL = enum.auto()
     DIFFERENT = enum.auto()
 
 
@@ -46,9 +47,11 @@ class OrderDigest:
     """Observes either all indices of a sampler or a few items of another iterator, for one epoch.
 
     Args:
-        generators: Returns the states of the generators from which a training step can draw too. A resume does not
-            repeat those draws, so it cannot compare items once skipping has advanced these generators.
-        only_first_item: Whether later items may depend on the training state, and therefore cannot be compared.
+        generators: Returns the states of the generators from which a training step can draw too. A
+            resume does not repeat those draws, so it cannot compare items once skipping has
+            advanced these generators.
+        only_first_item: Whether later items may depend on the training state, and therefore cannot
+            be compared.
     """
 
     def __init__(self, generators: Callable[[], object], *, only_first_item: bool) -> None:
@@ -78,7 +81,9 @@ class OrderDigest:
             return []
         indices = self._recent_indices[-1 - prefetched]
         with suppress(TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
-            plain: list[int] | int = msgspec.msgpack.decode(self._encoder.encode(indices), type=list[int] | int)
+            plain: list[int] | int = msgspec.msgpack.decode(
+                self._encoder.encode(indices), type=list[int] | int
+            )
             return plain if isinstance(plain, list) else [plain]
         return []
 
@@ -96,8 +101,13 @@ class OrderDigest:
         return _Observed(iterator, self._add_item, self._end)
 
     def state_dict(self, consumed: int) -> SavedOrder:
-        """Return the digests of the first ``consumed`` items. A loader may have prefetched further ones."""
-        marks = {position: fields for position, fields in self._marks.items() if position <= consumed}
+        """Return the digests of the first ``consumed`` items.
+
+        A loader may have prefetched further ones.
+        """
+        marks = {
+            position: fields for position, fields in self._marks.items() if position <= consumed
+        }
         prefetched = self._position - consumed
         if 0 <= prefetched < len(self._recent):
             marks[consumed] = {"": self._recent[-1 - prefetched]}
@@ -120,7 +130,8 @@ class OrderDigest:
 
     def _add_indices(self, indices: Any) -> None:
         self._position += 1
-        with suppress(TypeError, ValueError, OverflowError, RecursionError):  # An index can be any object.
+        # An index can be any object.
+        with suppress(TypeError, ValueError, OverflowError, RecursionError):
             self._hasher.update(self._encoder.encode(indices))
         self._recent_indices.append(indices)
         self._recent.append(self._hasher.intdigest())
@@ -151,11 +162,16 @@ class OrderDigest:
 
 
 def compare(saved: Marks, replayed: Marks) -> Outcome:
-    """Compare the digests of two passes. One field that varies and is reproduced shows that the order is the same."""
+    """Compare the digests of two passes.
+
+    One field that varies and is reproduced shows that the order is the same.
+    """
     matches: dict[str, bool] = {}
     for position in saved.keys() & replayed.keys():
         for field in saved[position].keys() & replayed[position].keys():
-            matches[field] = matches.get(field, True) and saved[position][field] == replayed[position][field]
+            matches[field] = (
+                matches.get(field, True) and saved[position][field] == replayed[position][field]
+            )
     if not matches:
         return Outcome.UNKNOWN
     if all(matches.values()):
@@ -169,9 +185,14 @@ def compare(saved: Marks, replayed: Marks) -> Outcome:
 
 
 class _Observed:
-    """Reports the items of an iterator. It never calls ``iter()`` on that iterator, which would restart some."""
+    """Reports the items of an iterator.
 
-    def __init__(self, iterator: Iterator[Any], on_item: Callable[[Any], None], on_end: Callable[[], None]) -> None:
+    It never calls ``iter()`` on that iterator, which would restart some.
+    """
+
+    def __init__(
+        self, iterator: Iterator[Any], on_item: Callable[[Any], None], on_end: Callable[[], None]
+    ) -> None:
         self._iterator = iterator
         self._on_item = on_item
         self._on_end = on_end
@@ -191,8 +212,11 @@ class _Observed:
 
 def _field_digests(item: object) -> dict[str, int]:
     fields = dict(_fields(item, "", 0))
-    # A number among the tensors, such as the index of the batch or its loading time, does not identify samples.
-    arrays = {path: one for path, one in fields.items() if isinstance(one, torch.Tensor | np.ndarray)}
+    # A number among the tensors, such as the index of the batch or its loading time, does not
+    # identify samples.
+    arrays = {
+        path: one for path, one in fields.items() if isinstance(one, torch.Tensor | np.ndarray)
+    }
     shallowest = sorted(arrays or fields, key=lambda path: path.count("."))[:_MAX_FIELDS]
     return {path: of_value(fields[path]) for path in shallowest}
 
@@ -208,7 +232,8 @@ def _fields(value: object, path: str, depth: int) -> Iterator[tuple[str, object]
 
 def _to_plain(index: Any) -> Any:
     if isinstance(index, torch.Tensor):
-        return index.tolist() if index.is_cpu else None  # Reading it would wait for the device in each step.
+        # Reading it would wait for the device in each step.
+        return index.tolist() if index.is_cpu else None
     if isinstance(index, np.ndarray | np.generic):
         return index.tolist()
     return repr(index) if isinstance(index, range | slice) else None

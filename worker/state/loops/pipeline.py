@@ -1,7 +1,8 @@
 """Finds the loaders inside the iterable of a ``state.loop()`` call, and the values that can determine their order.
 
-The *pipeline* of an iterable consists of the iterables that it holds, such as wrappers, loaders, samplers and streams.
-The search reads instance attributes without calling properties, and attaches no meaning to their names.
+The *pipeline* of an iterable consists of the iterables that it holds, such as wrappers, loaders,
+samplers and streams. The search reads instance attributes without calling properties, and attaches
+no meaning to their names.
 """
 
 from __future__ import annotations
@@ -71,7 +72,9 @@ class Variable:
             setattr(self.owner, self.name, value)
         else:
             indices = msgspec.json.decode(value.data)
-            self.indices[:] = self.indices.new_tensor(indices) if torch.is_tensor(self.indices) else indices
+            self.indices[:] = (
+                self.indices.new_tensor(indices) if torch.is_tensor(self.indices) else indices
+            )
 
     def is_permutation_of(self, value: Any) -> bool:
         """Return whether an index list has the same elements as a result of :meth:`read`."""
@@ -110,13 +113,24 @@ class Pipeline:
 
     def dataset_lengths(self) -> dict[str, int | None]:
         """Return the length of each map-style dataset, by the path of its loader."""
-        return {path: skipping.length(one.dataset) for path, one in self.loaders.items() if skipping.is_indexed(one)}
+        return {
+            path: skipping.length(one.dataset)
+            for path, one in self.loaders.items()
+            if skipping.is_indexed(one)
+        }
 
     def find(self, paths: Iterable[str]) -> Variable | None:
-        """Return the variable that has the most of these paths. Some paths exist only after the first epoch."""
+        """Return the variable that has the most of these paths.
+
+        Some paths exist only after the first epoch.
+        """
         wanted = set(paths)
-        candidates = [variable for variable in self.variables if not wanted.isdisjoint(variable.paths)]
-        return max(candidates, key=lambda variable: len(wanted.intersection(variable.paths)), default=None)
+        candidates = [
+            variable for variable in self.variables if not wanted.isdisjoint(variable.paths)
+        ]
+        return max(
+            candidates, key=lambda variable: len(wanted.intersection(variable.paths)), default=None
+        )
 
     def _visit(self, node: _Node) -> Iterator[_Node]:
         """Record the variables that an object holds directly, and yield the members that must be searched too."""
@@ -124,12 +138,17 @@ class Pipeline:
         if _is_loader(node.value):
             self.loaders[node.path] = node.value
         self.has_dataset |= _is(node.value, DataLoader, IterableDataset)
-        for one in (node.value, *members.values()):  # A wrapper may have copied the attributes of its loader.
+        # A wrapper may have copied the attributes of its loader.
+        for one in (node.value, *members.values()):
             self._note_roles(one)
         is_container = _is(node.value, *_CONTAINERS, types.GeneratorType)
         if node.ancestors and not is_container and _is_indexable(node.value):
             # This may be a dataset, but Lightning also presents a sampler as one.
-            members = {key: one for key, one in members.items() if _is_searched(one) and not _is_indexable(one)}
+            members = {
+                key: one
+                for key, one in members.items()
+                if _is_searched(one) and not _is_indexable(one)
+            }
         owner = node.owner if is_container else node.value
         ancestors = (*node.ancestors, id(node.value))
         for key, value in members.items():
@@ -137,7 +156,9 @@ class Pipeline:
                 continue
             path = f"{node.path}.{key}"
             name = f"{node.name}.{key}" if is_container else key
-            if (variable := self._variable(owner, name, value, is_attribute=not is_container)) is not None:
+            if (
+                variable := self._variable(owner, name, value, is_attribute=not is_container)
+            ) is not None:
                 variable = self._variables.setdefault((id(variable.owner), variable.name), variable)
                 variable.paths.append(f"{path}:{type(value).__module__}.{type(value).__name__}")
             elif len(ancestors) < _MAX_DEPTH and _is_searched(value):
@@ -147,17 +168,24 @@ class Pipeline:
         if _is(value, Sampler):
             self._samplers.add(id(value))
         elif _is_loader(value):
-            self._samplers.update(id(one) for one in (value.sampler, value.batch_sampler) if one is not None)
+            self._samplers.update(
+                id(one) for one in (value.sampler, value.batch_sampler) if one is not None
+            )
             if skipping.is_indexed(value):
                 self._datasets.add(id(value.dataset))
 
-    def _variable(self, owner: Any, name: str, value: Any, *, is_attribute: bool) -> Variable | None:
+    def _variable(
+        self, owner: Any, name: str, value: Any, *, is_attribute: bool
+    ) -> Variable | None:
         if is_generator(value) and not isinstance(value, random.SystemRandom):
             return Variable(Kind.GENERATOR, value, "")
         if type(value) is int and is_attribute:
             return Variable(Kind.INTEGER, owner, name)
-        # Outside a sampler, the integers may be labels, which must stay in the order of their inputs.
-        if id(owner) in self._samplers and ((id(owner), name) in self._variables or _is_index_list(value)):
+        # Outside a sampler, the integers may be labels, which must stay in the order of their
+        # inputs.
+        if id(owner) in self._samplers and (
+            (id(owner), name) in self._variables or _is_index_list(value)
+        ):
             return Variable(Kind.INDICES, owner, name, value)
         return None
 
@@ -165,7 +193,11 @@ class Pipeline:
 def _members(value: Any) -> dict[str, Any]:
     """Return the elements of a container, the arguments of a generator function, or the attributes of an object."""
     if _is(value, dict):
-        return {str(key): one for key, one in list(value.items()) if isinstance(key, str | int | np.integer | tuple)}
+        return {
+            str(key): one
+            for key, one in list(value.items())
+            if isinstance(key, str | int | np.integer | tuple)
+        }
     if _is(value, list, tuple):
         return {str(index): one for index, one in enumerate(value)}
     if type(value) is enumerate:
@@ -175,7 +207,11 @@ def _members(value: Any) -> dict[str, Any]:
         return dict(inspect.getgeneratorlocals(value)) if is_unstarted else {}
     members: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):  # A counter may have its initial value in the class.
-        members |= {name: one for name, one in vars(base).items() if type(one) is int and not name.startswith("__")}
+        members |= {
+            name: one
+            for name, one in vars(base).items()
+            if type(one) is int and not name.startswith("__")
+        }
     state: Any = object.__getstate__(value)  # With `__slots__`, this is a pair of dicts.
     for attributes in state if isinstance(state, tuple) else (state,):
         members |= attributes or {}
@@ -188,7 +224,8 @@ def _is_searched(value: Any) -> bool:
     if _is(value, *_DATA) or type(value).__module__.startswith("reknit."):
         return False
     if _is(value, Iterator) and not _is(value, DataLoader):
-        # The counters of a loader's iterator describe worker processes, which a restart does not preserve.
+        # The counters of a loader's iterator describe worker processes, which a restart does not
+        # preserve.
         return all(base.__module__ != DataLoader.__module__ for base in type(value).__mro__)
     return _is(value, Iterable) or _is_indexable(value)
 
@@ -199,7 +236,9 @@ def _is_loader(value: object) -> bool:
 
 
 def _is_indexable(value: object) -> bool:
-    return hasattr(type(value), "__getitem__") and not _is(value, IterableDataset, Sampler, DataLoader)
+    return hasattr(type(value), "__getitem__") and not _is(
+        value, IterableDataset, Sampler, DataLoader
+    )
 
 
 def _is_index_list(value: Any) -> bool:
@@ -207,7 +246,12 @@ def _is_index_list(value: Any) -> bool:
     if type(value) is np.ndarray:
         return value.ndim == 1 and value.dtype.kind in "iu" and value.size <= _MAX_INDICES
     if type(value) is torch.Tensor:
-        return value.ndim == 1 and value.dtype == torch.int64 and value.is_cpu and len(value) <= _MAX_INDICES
+        return (
+            value.ndim == 1
+            and value.dtype == torch.int64
+            and value.is_cpu
+            and len(value) <= _MAX_INDICES
+        )
     if type(value) is not list or len(value) > _MAX_INDICES:
         return False
     kinds = set(map(type, value))
@@ -221,4 +265,5 @@ def _sorted(indices: list[Any]) -> list[Any]:
 
 
 def _is(value: object, *kinds: type) -> bool:
-    return issubclass(type(value), kinds)  # Proxies, such as the loaders of Accelerate, deceive `isinstance`.
+    # Proxies, such as the loaders of Accelerate, deceive `isinstance`.
+    return issubclass(type(value), kinds)

@@ -1,7 +1,8 @@
 """Distinguishes the state of a pipeline from its configuration, and restores that state.
 
-An integer is state if it has changed since a loop first saw its owner. It is restored only if the restarted script
-presents that first value again, so a value that the script has chosen, such as a new batch size, is never overwritten.
+An integer is state if it has changed since a loop first saw its owner. It is restored only if the
+restarted script presents that first value again, so a value that the script has chosen, such as a
+new batch size, is never overwritten.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ class SavedVariable(TypedDict):
     paths: list[str]
     value: Any
     initial: int  # The digest of the first value that a loop saw.
-    loaded: int | None  # The integer that the owner's own `load_state_dict()` may have set before the loop resumes.
+    # The integer that the owner's own `load_state_dict()` may have set before the loop resumes.
+    loaded: int | None
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -34,9 +36,11 @@ class History:
     """What the loops of this process have observed about a variable."""
 
     initial: int  # The digest of its first value.
-    indices: Any  # The first index list. A sampler that replaces the list does not shuffle it in place.
+    # The first index list. A sampler that replaces the list does not shuffle it in place.
+    indices: Any
     changes_in_loop: bool = False
-    restored: int | None = None  # The digest of the latest value that a resume or a skipped training has restored.
+    # The digest of the latest value that a resume or a skipped training has restored.
+    restored: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,7 +63,9 @@ class Reading:
 
     def save(self, loaded: int | None = None) -> SavedVariable:
         """Return the reading in a form that ``State`` can serialize."""
-        return SavedVariable(paths=self.variable.paths, value=self.value, initial=self.history.initial, loaded=loaded)
+        return SavedVariable(
+            paths=self.variable.paths, value=self.value, initial=self.history.initial, loaded=loaded
+        )
 
 
 class Histories:
@@ -69,13 +75,17 @@ class Histories:
         self._by_owner: dict[int, dict[str, History]] = {}
         self._pinned: collections.deque[object] = collections.deque()
         self.unclaimed: list[SavedVariable] = []
-        """What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a pipeline."""
+        """What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a
+        pipeline.
+        """
 
     def claim(self, readings: Iterable[Reading]) -> None:
         """Remove the unclaimed values that have a path and the first value of one of these variables."""
         used = {(path, one.history.initial) for one in readings for path in one.variable.paths}
         self.unclaimed = [
-            saved for saved in self.unclaimed if used.isdisjoint((path, saved["initial"]) for path in saved["paths"])
+            saved
+            for saved in self.unclaimed
+            if used.isdisjoint((path, saved["initial"]) for path in saved["paths"])
         ]
 
     def read(self, variables: Iterable[Variable]) -> list[Reading]:
@@ -92,9 +102,15 @@ class Histories:
             readings.append(Reading(variable, history, value, current))
         return readings
 
-    def match(self, pipeline: Pipeline, saved: Iterable[SavedVariable]) -> list[tuple[Reading, SavedVariable]]:
+    def match(
+        self, pipeline: Pipeline, saved: Iterable[SavedVariable]
+    ) -> list[tuple[Reading, SavedVariable]]:
         """Pair each saved value with the current value of its variable, if the pipeline still has that variable."""
-        found = [(variable, one) for one in saved if (variable := pipeline.find(one["paths"])) is not None]
+        found = [
+            (variable, one)
+            for one in saved
+            if (variable := pipeline.find(one["paths"])) is not None
+        ]
         return [(reading, one) for variable, one in found for reading in self.read([variable])]
 
     def _of_owner(self, variable: Variable) -> dict[str, History]:
@@ -104,7 +120,8 @@ class Histories:
                 weakref.finalize(variable.owner, self._by_owner.pop, key, None)
             except TypeError:
                 if variable.kind is not Kind.GENERATOR:
-                    return {}  # A strong reference could keep the worker processes of a deleted loader alive.
+                    # A strong reference could keep the worker processes of a deleted loader alive.
+                    return {}
                 self._pinned.append(variable.owner)
                 if len(self._pinned) > _MAX_PINNED_GENERATORS:
                     del self._by_owner[id(self._pinned.popleft())]
@@ -124,7 +141,8 @@ def save(readings: Iterable[Reading]) -> list[SavedVariable]:
         loads_itself = variable.kind is Kind.INTEGER and has_state_dict(variable.owner)
         loaded = variable.read() if loads_itself else None
         has_changed = not reading.is_initial or loaded not in (None, reading.digest)
-        if has_changed or variable.kind is Kind.GENERATOR:  # A generator may have been seeded from the clock.
+        # A generator may have been seeded from the clock.
+        if has_changed or variable.kind is Kind.GENERATOR:
             saved.append(reading.save(loaded))
     return saved
 
@@ -133,7 +151,8 @@ def may_restore(current: Reading, saved: SavedVariable, *, rank_is_new: bool) ->
     """Return whether a resumed loop replaces the current value of a variable with the saved one."""
     if current.is_untouched(saved) or current.digest == saved["loaded"]:
         return True
-    if rank_is_new:  # The value belongs to another rank, and the script may have seeded each rank differently.
+    # The value belongs to another rank, and the script may have seeded each rank differently.
+    if rank_is_new:
         return False
     if current.variable.kind is Kind.INDICES:
         return current.variable.is_permutation_of(saved["value"])

@@ -24,14 +24,16 @@ if TYPE_CHECKING:
 
     from .frames import Frame, Loop
 
-_ESTIMATED = 'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
+_ESTIMATED = (
+    'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
+)
 _INSIDE_WRAPPED_BATCH = (
     "a wrapped loader would have to continue in the middle of a batch; pass the loader itself to state.loop(), keep "
     'the global batch size with reknit.accumulation_steps(), or pass resizable="approximate" to repeat a few samples'
 )
 _COUNTED = (
-    "it continues after the same number of items at the new world size, which repeats or omits samples if the items "
-    "are divided among the ranks"
+    "it continues after the same number of items at the new world size, which repeats or omits "
+    "samples if the items are divided among the ranks"
 )
 
 
@@ -44,7 +46,9 @@ class PositionTransfer:
         warn: Called with an iterable and the reason why it may not resume exactly.
     """
 
-    def __init__(self, coordinator: Coordinator, loops: Sequence[Loop], warn: Callable[[object, str], None]) -> None:
+    def __init__(
+        self, coordinator: Coordinator, loops: Sequence[Loop], warn: Callable[[object, str], None]
+    ) -> None:
         self._group = coordinator.group
         self._restriction = coordinator.epoch_restriction
         self._restriction.window = self._window
@@ -79,7 +83,11 @@ class PositionTransfer:
         if not skipping.saves_position(loop.iterable):
             return {"iterable": None}
         names = [name for name, item in declared.items() if item is loop.iterable]
-        if self._restriction.is_resizing and not loop.frame.started and resizability.is_stateful_stream(loop.iterable):
+        if (
+            self._restriction.is_resizing
+            and not loop.frame.started
+            and resizability.is_stateful_stream(loop.iterable)
+        ):
             return {"iterable": None, "iterable_names": names}
         position = loop.iterable.state_dict()
         if collective and loop.resizable is True and not loop.frame.ended:
@@ -87,7 +95,10 @@ class PositionTransfer:
         return {"iterable": position, "iterable_names": names, "before_fetch": loop.before_fetch}
 
     def require_saved_size(self, loop: Loop, target: Frame, saved: SavedState) -> None:
-        """End this attempt if a saved loop cannot continue at the current world size. This is collective."""
+        """End this attempt if a saved loop cannot continue at the current world size.
+
+        This is collective.
+        """
         is_possible = not target.is_inside_epoch or _transfer(loop, target) is not Transfer.NONE
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
@@ -120,29 +131,40 @@ class PositionTransfer:
                 self._warn(loop.iterable, _COUNTED)
             return
         world_sizes = saved.world_size, self._group.size
-        frame.started = resizability.convert_count(frame.started, lengths=lengths, world_sizes=world_sizes)
+        frame.started = resizability.convert_count(
+            frame.started, lengths=lengths, world_sizes=world_sizes
+        )
         frame.is_converted = True
         if transfer is Transfer.ESTIMATE:
             self._warn(loop.iterable, _ESTIMATED)
 
-    def position_to_load(self, loop: Loop, target: Frame, values: Mapping[str, Any], *, resized: bool) -> Any:
-        """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any. This is collective."""
+    def position_to_load(
+        self, loop: Loop, target: Frame, values: Mapping[str, Any], *, resized: bool
+    ) -> Any:
+        """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any.
+
+        This is collective.
+        """
         position = values["iterable"]
         if resized and target.is_inside_epoch and _transfer(loop, target) is Transfer.STATE_DICT:
             position = values.get("before_fetch") if target.fetches_ahead else position
             if position is None:
                 raise UsageError(
-                    f"the saved state has no position of the {type(loop.iterable).__name__} that is valid at another "
-                    "world size; no state was lost",
+                    f"the saved state has no position of the {type(loop.iterable).__name__} that "
+                    "is valid at another world size; no state was lost",
                     hint="resume once at the previous world size with resizable=True",
                 )
             self._check_equal(loop, position)  # The declaration may be newer than the saved state.
         elif resized:
             position = None
-        if position is None and not target.is_inside_epoch and resizability.is_stateful_stream(loop.iterable):
+        if (
+            position is None
+            and not target.is_inside_epoch
+            and resizability.is_stateful_stream(loop.iterable)
+        ):
             self._group.report(
-                f"the {type(loop.iterable).__name__} starts a new epoch without load_state_dict(), so only its integer "
-                "attributes and generators were restored"
+                f"the {type(loop.iterable).__name__} starts a new epoch without "
+                "load_state_dict(), so only its integer attributes and generators were restored"
             )
         return position
 
@@ -153,12 +175,15 @@ class PositionTransfer:
                 continue
             if isinstance(item, Iterable) and resizability.is_stateful_stream(item):
                 self._group.report_once(
-                    f"warning: {name} has loaded a position that one rank saved at another world size; unless that "
-                    "position is valid at any size, samples may be repeated or omitted"
+                    f"warning: {name} has loaded a position that one rank saved at another world "
+                    "size; unless that position is valid at any size, samples may be repeated or "
+                    "omitted"
                 )
 
     def _window(self) -> ResizeWindow:
-        restricting = [loop.frame for loop in self._loops if _transfer(loop, loop.frame) is Transfer.NONE]
+        restricting = [
+            loop.frame for loop in self._loops if _transfer(loop, loop.frame) is Transfer.NONE
+        ]
         if any(frame.is_inside_epoch for frame in restricting):
             return ResizeWindow.LATER
         return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
@@ -166,8 +191,9 @@ class PositionTransfer:
     def _check_equal(self, loop: Loop, position: Any) -> None:
         if not self._group.are_equal_on_all([of_value(position)]):
             raise UsageError(
-                f"resizable=True declares that the state_dict() of the {type(loop.iterable).__name__} is valid at any "
-                "world size, but it differs between the ranks",
+                "resizable=True declares that the state_dict() of the "
+                f"{type(loop.iterable).__name__} is valid at any world size, but it differs "
+                "between the ranks",
                 hint="return a global position that is equal on all ranks; otherwise, remove resizable=True to resize "
                 'only between epochs, or pass resizable="approximate" to accept repeated or missed samples',
             )
@@ -178,7 +204,8 @@ def _transfer(loop: Loop, saved: Frame) -> Transfer:
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,
-        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step) and not may_reorder,
+        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step)
+        and not may_reorder,
         has_dataset=loop.order.has_dataset,
         encloses_loops=loop.frame.encloses_loops,
     )

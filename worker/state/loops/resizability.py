@@ -1,4 +1,7 @@
-"""Determines how the position of a loop is transferred to another world size. See docs/design/resizing.md."""
+"""Determines how the position of a loop is transferred to another world size.
+
+See docs/design/resizing.md.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +47,24 @@ def check_declaration(iterable: object, resizable: Resizable) -> None:
     check_argument(resizable)
     if resizable is True and not skipping.saves_position(iterable):
         raise UsageError(
-            f"resizable=True declares that the state_dict() of the {type(iterable).__name__} is valid at any world "
-            "size, but that object has no usable state_dict() and load_state_dict()",
-            hint="give both methods to the loader itself, and not only to its dataset, or remove resizable=True; a "
-            "range, a loader with a DistributedSampler and a stream that rank 0 dispatches need no declaration",
+            f"resizable=True declares that the state_dict() of the {type(iterable).__name__} is "
+            "valid at any world size, but that object has no usable state_dict() and "
+            "load_state_dict()",
+            hint=(
+                "give both methods to the loader itself, and not only to its dataset, or remove "
+                "resizable=True; a range, a loader with a DistributedSampler and a stream that "
+                "rank 0 dispatches need no declaration"
+            ),
         )
 
 
 def choose_transfer(
-    iterable: object, resizable: Resizable, *, is_redistributable: bool, has_dataset: bool, encloses_loops: bool
+    iterable: object,
+    resizable: Resizable,
+    *,
+    is_redistributable: bool,
+    has_dataset: bool,
+    encloses_loops: bool,
 ) -> Transfer:
     """Return how a loop over ``iterable`` continues at another world size."""
     if resizable is True and not encloses_loops:  # Only the innermost loop saves a `state_dict()`.
@@ -69,7 +81,9 @@ def is_enumeration(iterable: Any) -> bool:
     """Return whether an iterable is a counter or a container, possibly inside a progress bar or an adapter."""
     iterable = skipping.without_progress_bar(iterable)
     if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
-        return any(isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable))
+        return any(
+            isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable)
+        )
     return isinstance(iterable, _COUNTERS + _CONTAINERS)
 
 
@@ -80,15 +94,19 @@ class GlobalPosition:
 def is_stateful_stream(iterable: object) -> bool:
     """Return whether an iterable is a stream that saves its position.
 
-    Until such a stream has produced an item, its position may still be the end of the previous epoch.
+    Until such a stream has produced an item, its position may still be the end of the previous
+    epoch.
     """
     return skipping.saves_position(iterable) and not skipping.is_indexed(iterable)
 
 
-def convert_count(count: int, *, lengths: tuple[int | None, int | None], world_sizes: tuple[int, int]) -> int:
+def convert_count(
+    count: int, *, lengths: tuple[int | None, int | None], world_sizes: tuple[int, int]
+) -> int:
     """Return the number of items that covers the same fraction of an epoch after a resize, rounded up.
 
-    Each pair has the previous value first. Without lengths, the size of an item is assumed to be unchanged.
+    Each pair has the previous value first. Without lengths, the size of an item is assumed to be
+    unchanged.
     """
     old_length, new_length = lengths
     if old_length and new_length:

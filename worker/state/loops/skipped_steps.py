@@ -1,4 +1,7 @@
-"""Decides which iterations of ``state.loop()`` are omitted for ``--skip-steps``. See docs/design/rollback.md."""
+"""Decides which iterations of ``state.loop()`` are omitted for ``--skip-steps``.
+
+See docs/design/rollback.md.
+"""
 
 from __future__ import annotations
 
@@ -29,21 +32,29 @@ class SavedSkips(TypedDict):
 
 
 def record_inner_loop(iterations: Iterations, skipped: StepRanges) -> None:
-    """Record that a loop contains another one. Raise ``UsageError`` if it has skipped an iteration as a step."""
+    """Record that a loop contains another one.
+
+    Raise ``UsageError`` if it has skipped an iteration as a step.
+    """
     step = iterations["skipped_step"]
     if step is not None and step in skipped:
         raise UsageError(
-            f"--skip-steps may have omitted a whole epoch as step {step}, because the loop that skipped it now "
-            "contains another state.loop()",
-            hint=f"resume with --skip-steps none and --rollback-to a checkpoint before step {step}, and use `continue` "
-            "in the script; do not pass evaluation loops to state.loop()",
+            f"--skip-steps may have omitted a whole epoch as step {step}, because the loop that "
+            "skipped it now contains another state.loop()",
+            hint=(
+                "resume with --skip-steps none and --rollback-to a checkpoint before step "
+                f"{step}, and use `continue` in the script; do not pass evaluation loops to "
+                "state.loop()"
+            ),
         )
     iterations["has_inner_loop"] = True
 
 
 def yields_steps(iterations: Iterations, iterable: object) -> bool:
     """Return whether a loop iterates over steps, as opposed to epochs, as far as its earlier iterations show."""
-    return not iterations["has_inner_loop"] and (iterations["has_steps"] or isinstance(iterable, DataLoader))
+    return not iterations["has_inner_loop"] and (
+        iterations["has_steps"] or isinstance(iterable, DataLoader)
+    )
 
 
 class SkippedSteps:
@@ -79,12 +90,16 @@ class SkippedSteps:
         """Warn if all ``remaining`` steps of a resumed loop are to be skipped."""
         if self._covers(self._step, remaining):
             self._coordinator.group.report(
-                "warning: all remaining steps of the resumed loop are skipped, so the variables that its body assigns "
-                "are not set; if later code needs them, initialize them before the loop, or use --rollback-to"
+                "warning: all remaining steps of the resumed loop are skipped, so the variables "
+                "that its body assigns are not set; if later code needs them, initialize them "
+                "before the loop, or use --rollback-to"
             )
 
     def skips(self, iterations: Iterations, iterable: object, number: int) -> bool:
-        """Return whether to omit a loop's starting iteration ``number``. This is collective within a skipped range."""
+        """Return whether to omit a loop's starting iteration ``number``.
+
+        This is collective within a skipped range.
+        """
         group = self._coordinator.group
         if not self._is_requested or not group.is_true_on_all(yields_steps(iterations, iterable)):
             return False
@@ -102,16 +117,21 @@ class SkippedSteps:
         """Warn if the step that is ending has run although it was to be skipped."""
         if self._is_requested and self._last_skipped != self._step:
             self._coordinator.group.report(
-                f"warning: step {self._step} was not skipped, because state.loop() could not distinguish it from an "
-                "epoch before it ran; to omit this step, use `continue` in the script"
+                f"warning: step {self._step} was not skipped, because state.loop() could not "
+                "distinguish it from an epoch before it ran; to omit this step, use `continue` "
+                "in the script"
             )
 
     def reject_in_trainer(self) -> None:
         """Raise ``UsageError`` if the step that a Trainer is starting is to be skipped."""
         if self._is_requested:
             raise UsageError(
-                f"step {self._step} cannot be skipped, because it belongs to a Trainer and not to state.loop()",
-                hint="resume with --skip-steps none, and repair or replace the samples in the dataset",
+                f"step {self._step} cannot be skipped, because it belongs to a Trainer and not to "
+                "state.loop()",
+                hint=(
+                    "resume with --skip-steps none, and repair or replace the samples in the "
+                    "dataset"
+                ),
             )
 
     def _iterations(self, ordinals: Sequence[int]) -> Iterations:

@@ -32,7 +32,8 @@ def length(iterable: object) -> int | None:
     """Return ``len(iterable)``, or ``None`` if the iterable has no length."""
     try:
         return len(iterable) if isinstance(iterable, Sized) else None
-    except (TypeError, OverflowError, RuntimeError):  # A loader over a stream has a __len__ that raises.
+    except (TypeError, OverflowError, RuntimeError):
+        # A loader over a stream has a __len__ that raises.
         return None
 
 
@@ -42,7 +43,10 @@ def enumerated(numbered: enumerate[Any]) -> object:
 
 
 def without_progress_bar(iterable: Any) -> Any:
-    """Return the iterable inside a progress bar of tqdm. Any other iterable is returned unchanged."""
+    """Return the iterable inside a progress bar of tqdm.
+
+    Any other iterable is returned unchanged.
+    """
     is_progress_bar = isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ()))
     return iterable.iterable if is_progress_bar else iterable
 
@@ -63,10 +67,13 @@ def fingerprint(iterable: object) -> int:
 
 def saves_position(iterable: object) -> bool:
     """Return whether an iterable saves its own position, as ``StatefulDataLoader`` does."""
-    # Accelerate's loaders always have both methods, and say in an attribute whether they work. The state of one that
-    # dispatches batches from rank 0 is taken between the batches of two ranks, so it would skip samples.
+    # Accelerate's loaders always have both methods, and say in an attribute whether they work. The
+    # state of one that dispatches batches from rank 0 is taken between the batches of two ranks, so
+    # it would skip samples.
     dispatcher = getattr(sys.modules.get("accelerate.data_loader"), "DataLoaderDispatcher", ())
-    is_usable = getattr(iterable, "use_stateful_dataloader", True) and not isinstance(iterable, dispatcher)
+    is_usable = getattr(iterable, "use_stateful_dataloader", True) and not isinstance(
+        iterable, dispatcher
+    )
     return has_state_dict(iterable) and is_usable
 
 
@@ -80,19 +87,29 @@ def is_indexed(iterable: object) -> bool:
 def is_replayed_stream(iterable: object) -> bool:
     """Return whether an iterable is a stream that can only resume by producing all consumed items again."""
     source = iterable.dataset if isinstance(iterable, DataLoader) else iterable
-    return isinstance(source, IterableDataset | types.GeneratorType) and not saves_position(iterable)
+    return isinstance(source, IterableDataset | types.GeneratorType) and not saves_position(
+        iterable
+    )
 
 
 def resume_warning(iterable: object, *, replay: bool) -> str:
     """Return the reason why a data loader may not resume deterministically, or an empty string if there is none."""
     if isinstance(iterable, enumerate | zip):
-        return "it hides the sampler and generators of a loader; pass the loader itself, and declare a counter"
+        return (
+            "it hides the sampler and generators of a loader; pass the loader itself, and "
+            "declare a counter"
+        )
     if not isinstance(iterable, DataLoader) or not iterable.num_workers:
         return ""
     if not iterable.in_order:
         return "with in_order=False, the order of the batches depends on timing"
-    if iterable.persistent_workers and (replay or type(iterable) is not DataLoader or not is_indexed(iterable)):
-        return "with persistent_workers=True, loading an epoch again does not restore the state of the workers"
+    if iterable.persistent_workers and (
+        replay or type(iterable) is not DataLoader or not is_indexed(iterable)
+    ):
+        return (
+            "with persistent_workers=True, loading an epoch again does not restore the state of "
+            "the workers"
+        )
     if saves_position(iterable):
         return "its state does not include the random generators of its worker processes"
     return ""
@@ -106,18 +123,22 @@ def skips_without_loading(iterable: Any) -> bool:
 
 
 def start_at(
-    iterable: Any, index: int, before_first_item: Callable[[], None] = lambda: None, observe: Observe = unobserved
+    iterable: Any,
+    index: int,
+    before_first_item: Callable[[], None] = lambda: None,
+    observe: Observe = unobserved,
 ) -> Iterator[Any]:
     """Return an iterator that has already advanced past the first ``index`` items.
 
-    A loader with worker processes loads these items. ``LoaderIterator`` avoids that. ``observe`` receives the indices
-    of a loader without worker processes, and otherwise the items.
+    A loader with worker processes loads these items. ``LoaderIterator`` avoids that. ``observe``
+    receives the indices of a loader without worker processes, and otherwise the items.
     """
     if isinstance(iterable, range):
         return iter(iterable[index:])
     if type(iterable) is DataLoader and skips_without_loading(iterable):
         sampler = _Advanceable(index_sampler(iterable), observe)
-        # A script may have set `num_workers` to 0 later, and the constructor would then reject these options.
+        # A script may have set `num_workers` to 0 later, and the constructor would then reject
+        # these options.
         copy = with_sampler(iterable, sampler, prefetch_factor=None, multiprocessing_context=None)
         iterator: Iterator[Any] = iter(copy)
         if index:
@@ -130,7 +151,10 @@ def start_at(
 
 
 def discard(
-    iterator: Iterator[Any], count: int, report: Callable[[str], None], clock: Callable[[], float] = time.monotonic
+    iterator: Iterator[Any],
+    count: int,
+    report: Callable[[str], None],
+    clock: Callable[[], float] = time.monotonic,
 ) -> None:
     """Produce and discard ``count`` items, and report the progress, because that can take as long as training did."""
     if not count:
@@ -140,12 +164,19 @@ def discard(
     for done, _ in enumerate(itertools.islice(iterator, count), 1):
         if (now := clock()) - reported >= _PROGRESS_SECONDS:
             reported = now
-            report(f"discarded {done} of {count} items; about {(now - started) / done * (count - done):.0f} s remain")
+            report(
+                f"discarded {done} of {count} items; about "
+                f"{(now - started) / done * (count - done):.0f} s remain"
+            )
 
 
 def can_redistribute(iterable: Any) -> bool:
     """Return whether the rest of a loader's epoch can be redistributed after the world size changes."""
-    return type(iterable) is DataLoader and type(iterable.sampler) is DistributedSampler and bool(iterable.batch_size)
+    return (
+        type(iterable) is DataLoader
+        and type(iterable.sampler) is DistributedSampler
+        and bool(iterable.batch_size)
+    )
 
 
 def samples_per_step(iterable: Any) -> int:
@@ -158,7 +189,9 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
     sampler = loader.sampler
     assert isinstance(sampler, DistributedSampler)
     assert loader.batch_size is not None
-    whole: DistributedSampler[int] = DistributedSampler(sampler.dataset, 1, 0, sampler.shuffle, sampler.seed)
+    whole: DistributedSampler[int] = DistributedSampler(
+        sampler.dataset, 1, 0, sampler.shuffle, sampler.seed
+    )
     whole.set_epoch(sampler.epoch)
     rest = list(whole)[samples_done:]
     positions: Any = range(len(rest))
@@ -192,8 +225,13 @@ def index_sampler(loader: DataLoader[Any]) -> Iterable[Any]:
     return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
 
 
-def with_sampler(loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any) -> DataLoader[Any]:
-    """Return a copy of a loader with another :func:`index_sampler`. Its workers are not persistent by default."""
+def with_sampler(
+    loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any
+) -> DataLoader[Any]:
+    """Return a copy of a loader with another :func:`index_sampler`.
+
+    Its workers are not persistent by default.
+    """
     options: dict[str, Any] = {
         "collate_fn": loader.collate_fn,
         "worker_init_fn": loader.worker_init_fn,
@@ -201,7 +239,9 @@ def with_sampler(loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any
         "prefetch_factor": loader.prefetch_factor,
     }
     batching: dict[str, Any] = (
-        {"sampler": sampler, "batch_size": None} if loader.batch_sampler is None else {"batch_sampler": sampler}
+        {"sampler": sampler, "batch_size": None}
+        if loader.batch_sampler is None
+        else {"batch_sampler": sampler}
     )
     return DataLoader(
         loader.dataset,

@@ -18,8 +18,8 @@ from .resizability import Resizable, check_declaration
 class TrainerLoops:
     """Stands for ``for epoch in state.loop(...): for batch in state.loop(loader):`` in the loop of a framework.
 
-    The framework decides what a step is, so a step may consume several batches. All methods are collective, except
-    for :meth:`warn` and :meth:`close`. They are called in this order::
+    The framework decides what a step is, so a step may consume several batches. All methods are
+    collective, except for :meth:`warn` and :meth:`close`. They are called in this order::
 
         start()
         for each epoch:
@@ -30,23 +30,28 @@ class TrainerLoops:
             end_epoch()
         finish()
 
-    A resume returns to the point where ``step_completed`` or ``finish`` was called. The framework's own counters must
-    be an item of the ``State``.
+    A resume returns to the point where ``step_completed`` or ``finish`` was called. The framework's
+    own counters must be an item of the ``State``.
 
     Args:
-        loops: The loops of a ``State`` to which all items have been assigned, after the start of the training.
+        loops: The loops of a ``State`` to which all items have been assigned, after the start of
+            the training.
         on_close: Called once, when the training has ended.
         resizable: The declaration for the training loader. See :meth:`reknit.State.loop`.
     """
 
-    def __init__(self, loops: Loops, on_close: Callable[[], None], resizable: Resizable = False) -> None:
+    def __init__(
+        self, loops: Loops, on_close: Callable[[], None], resizable: Resizable = False
+    ) -> None:
         self._resizable = resizable
         self.is_resized = loops.is_resized
         """Whether the training resumes from a state that was saved at another world size."""
         self._on_close = on_close
         self._is_closed = False
         self.is_skipped = loops.is_skipped
-        """Whether the training only restores its final state, because the saved run is in a later one."""
+        """Whether the training only restores its final state, because the saved run is in a later
+        one.
+        """
         self._loops = loops
         loops.guard.can_skip_steps = False
         self._epochs: Loop | None = None
@@ -65,13 +70,19 @@ class TrainerLoops:
         return self._loops.restore_ahead(names)
 
     def start(self, counters: Collection[str]) -> bool:
-        """Return whether the run resumes. If so, restore the items named in ``counters`` at once."""
+        """Return whether the run resumes.
+
+        If so, restore the items named in ``counters`` at once.
+        """
         resumes = self._loops.restore_ahead(counters)
         self._epochs = self._loops.enter(range(sys.maxsize))
         return resumes
 
     def start_epoch(self) -> None:
-        """Start the next epoch, or the saved one. In the latter case, restore all items that can be loaded yet."""
+        """Start the next epoch, or the saved one.
+
+        In the latter case, restore all items that can be loaded yet.
+        """
         assert self._epochs is not None
         self._loops.advance(self._epochs, encloses_loops=True)
 
@@ -93,16 +104,23 @@ class TrainerLoops:
         has_other_batch_size: bool = False,
         fetches_ahead: bool = False,
     ) -> Iterator[Any]:
-        """Return an iterator over the rest of the epoch. On a resume, also restore all items and the generators.
+        """Return an iterator over the rest of the epoch.
 
-        ``fetches_ahead`` states that the framework holds one unused batch, which it must discard after a resize.
+        On a resume, also restore all items and the generators.
+
+        ``fetches_ahead`` states that the framework holds one unused batch, which it must discard
+        after a resize.
 
         Raises:
             UsageError: If the batch size has changed, and the epoch cannot be redistributed.
         """
         check_declaration(loader, self._resizable)
         # After a resize, the loop itself transfers the position or requests the previous size.
-        if has_other_batch_size and not self.is_resized and not self._loops.can_change_batch_size(loader):
+        if (
+            has_other_batch_size
+            and not self.is_resized
+            and not self._loops.can_change_batch_size(loader)
+        ):
             raise UsageError(
                 "the batch size has changed, but the order of this loader's samples may depend on "
                 "it, so training cannot continue at the right sample",
@@ -110,13 +128,18 @@ class TrainerLoops:
             )
         self._batches = self._loops.enter(loader, replay=replay, resizable=self._resizable)
         self._batches.frame.fetches_ahead = fetches_ahead
-        return _until_end(functools.partial(self._loops.advance, self._batches, encloses_loops=False))
+        return _until_end(
+            functools.partial(self._loops.advance, self._batches, encloses_loops=False)
+        )
 
-    def step_completed(self, *, irregular: bool = False, remaining_steps: int | None = None) -> None:
+    def step_completed(
+        self, *, irregular: bool = False, remaining_steps: int | None = None
+    ) -> None:
         """Count a step, and save the state or stop if that is due.
 
         Args:
-            irregular: Whether the step may have taken much longer than others, as it does with an evaluation.
+            irregular: Whether the step may have taken much longer than others, as it does with an
+                evaluation.
             remaining_steps: The number of optimizer steps after this one, if it is known.
         """
         assert self._batches is not None
@@ -136,7 +159,9 @@ class TrainerLoops:
             self._batches = None
 
     def finish(self, *, step_completed: bool = False) -> None:
-        """Write a checkpoint of the finished training. A resume from it restores all items in :meth:`start`.
+        """Write a checkpoint of the finished training.
+
+        A resume from it restores all items in :meth:`start`.
 
         Args:
             step_completed: Whether the last step has not been counted yet.
@@ -151,7 +176,8 @@ class TrainerLoops:
     def stop_early(self) -> None:
         """Leave the loops without a final checkpoint, unless they are closed already.
 
-        The latest snapshot remains resumable. If another training starts, the current state becomes the final one.
+        The latest snapshot remains resumable. If another training starts, the current state becomes
+        the final one.
         """
         if self._is_closed:
             return

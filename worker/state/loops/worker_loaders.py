@@ -17,16 +17,20 @@ from .loader_iterator import LoaderIterator, LoaderState
 from .skipping import Observe, unobserved
 
 _AMBIGUOUS = (
-    "two loaders with persistent workers have the same dataset type, length, batch size and number of workers, so a "
-    "resume in another loop cannot tell them apart; set persistent_workers=False"
+    "two loaders with persistent workers have the same dataset type, length, batch size and "
+    "number of workers, so a resume in another loop cannot tell them apart; set "
+    "persistent_workers=False"
 )
-_UNTRACKED = "its persistent workers are also used outside state.loop(); use a separate loader there"
+_UNTRACKED = (
+    "its persistent workers are also used outside state.loop(); use a separate loader there"
+)
 
 
 @dataclasses.dataclass(slots=True)
 class _Persistent:
     key: str
-    is_used_outside: bool = False  # The script has started the current epoch itself, and may still continue it.
+    # The script has started the current epoch itself, and may still continue it.
+    is_used_outside: bool = False
     was_saved: bool = False  # A snapshot in another loop has included these workers.
     problem: str = ""  # Why a snapshot in another loop could not include them.
 
@@ -34,8 +38,9 @@ class _Persistent:
 class WorkerLoaders:
     """Creates a :class:`LoaderIterator` for each epoch of a loader, or reuses the one that has its persistent workers.
 
-    Persistent workers keep their generators while other loops run, so every snapshot includes them. A loader has no
-    name, so it is recognized after a restart by its dataset's type and length, its batch size and its worker count.
+    Persistent workers keep their generators while other loops run, so every snapshot includes them.
+    A loader has no name, so it is recognized after a restart by its dataset's type and length, its
+    batch size and its worker count.
 
     Args:
         idle: The result of :meth:`idle_states` in the snapshot to resume from.
@@ -43,9 +48,12 @@ class WorkerLoaders:
     """
 
     def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
-        self._unclaimed, self._warn = idle, warn
+        self._unclaimed = idle
+        self._warn = warn
         # The references are weak, because deleting a loader must stop its workers.
-        self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _Persistent] = weakref.WeakKeyDictionary()
+        self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _Persistent] = (
+            weakref.WeakKeyDictionary()
+        )
         self._latest: dict[str, _Persistent] = {}
         self._ambiguous: set[str] = set()
 
@@ -53,7 +61,11 @@ class WorkerLoaders:
         self, loader: Any, saved: LoaderState | None = None, observe: Observe = unobserved
     ) -> LoaderIterator | None:
         """Return an iterator over ``loader``, or ``None`` if its workers' generators cannot be saved."""
-        if type(loader) is not DataLoader or not loader.num_workers or not skipping.is_indexed(loader):
+        if (
+            type(loader) is not DataLoader
+            or not loader.num_workers
+            or not skipping.is_indexed(loader)
+        ):
             return None
         if not loader.persistent_workers:
             return LoaderIterator(loader, saved, observe)
@@ -85,23 +97,34 @@ class WorkerLoaders:
                 record.problem = _UNTRACKED
             else:
                 iterator.finish_epoch()
-            states[record.key], record.was_saved = iterator.next_epoch_state(), True
+            states[record.key] = iterator.next_epoch_state()
+            record.was_saved = True
         return states
 
-    def _start_workers(self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe) -> LoaderIterator:
+    def _start_workers(
+        self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe
+    ) -> LoaderIterator:
         dataset = loader.dataset
-        key = f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} {loader.num_workers}"
+        key = (
+            f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} "
+            f"{loader.num_workers}"
+        )
         if key in self._latest:
             self._ambiguous.add(key)
             self._warn(loader, _AMBIGUOUS if self._latest[key].was_saved else "")
         idle = self._unclaimed.pop(key, None)
         iterator = LoaderIterator(loader, saved or idle, observe)
-        record = self._latest[key] = self._persistent[iterator] = _Persistent(key, was_saved=idle is not None)
+        record = self._latest[key] = self._persistent[iterator] = _Persistent(
+            key, was_saved=idle is not None
+        )
 
         def next_epoch_outside() -> None:
             record.is_used_outside = True
             iterator.next_epoch()
 
-        # A plain `for batch in loader` must continue with the same workers, and must not draw another seed.
-        torch_internals.set_persistent_iterator(loader, iterator, next_epoch_outside, iterator.torch_iterator)
+        # A plain `for batch in loader` must continue with the same workers, and must not draw
+        # another seed.
+        torch_internals.set_persistent_iterator(
+            loader, iterator, next_epoch_outside, iterator.torch_iterator
+        )
         return iterator

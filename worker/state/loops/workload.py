@@ -15,7 +15,8 @@ def of_loops(loops: Sequence[tuple[object, int | None]], world_size: int) -> Wor
     """Return the workload of nested loops, given the iterable and remaining iterations of each, outermost first."""
     innermost, _ = loops[-1]
     if length := _length(innermost):
-        step_work = 1 / length  # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
+        # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
+        step_work = 1 / length
     elif isinstance(innermost, itertools.count):
         step_work = 1.0
     else:

@@ -23,8 +23,10 @@ class WrappedLoader(NamedTuple):
 
     samples_per_step: int
     length: int
-    hides_workers: bool = False  # Whether worker processes have started before `State` could prepare them.
-    may_reorder: bool = False  # Whether a wrapper is unknown. A shuffle buffer has the length of its loader too.
+    # Whether worker processes have started before `State` could prepare them.
+    hides_workers: bool = False
+    # Whether a wrapper is unknown. A shuffle buffer has the length of its loader too.
+    may_reorder: bool = False
 
 
 def find(iterable: object) -> WrappedLoader | None:
@@ -38,7 +40,9 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
         return None
     if isinstance(value, DataLoader):
         samples = accelerate_loaders.samples_per_step(value)
-        return WrappedLoader(samples, len(value)) if samples and skipping.is_indexed(value) else None
+        return (
+            WrappedLoader(samples, len(value)) if samples and skipping.is_indexed(value) else None
+        )
     if type(value) is enumerate:
         return _search(skipping.enumerated(value), depth - 1)
     if isinstance(value, types.GeneratorType):
@@ -57,7 +61,11 @@ def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
         return None
     if skipping.length(value) != found[0].length:
         return None  # The wrapper groups, filters or repeats the batches.
-    return found[0] if type(value).__module__ in _FABRIC_MODULES else found[0]._replace(may_reorder=True)
+    return (
+        found[0]
+        if type(value).__module__ in _FABRIC_MODULES
+        else found[0]._replace(may_reorder=True)
+    )
 
 
 def _iterable_of(generator: Any) -> object:
@@ -70,7 +78,9 @@ def _iterable_of(generator: Any) -> object:
 
 
 def _of_loader_iterator(iterator: object) -> WrappedLoader | None:
-    batches: Any = None if ITERATOR_SAMPLER.problem() else torch_internals.unstarted_index_sampler(iterator)
+    batches: Any = (
+        None if ITERATOR_SAMPLER.problem() else torch_internals.unstarted_index_sampler(iterator)
+    )
     sampler: Any = batches.sampler if type(batches) is BatchSampler else None
     if type(sampler) is not DistributedSampler:
         return None

@@ -1,4 +1,7 @@
-"""Finds a tensor of a module or an optimizer that is no longer finite. Nothing in this module communicates."""
+"""Finds a tensor of a module or an optimizer that is no longer finite.
+
+Nothing in this module communicates.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ from .rules import Level
 class FiniteCheck:
     """Compares the tensors of one training with the levels that they had when the state was good.
 
-    It reads the live tensors instead of calling ``state_dict()``, which may communicate, and may fail before the first
-    step or inside an accumulation.
+    It reads the live tensors instead of calling ``state_dict()``, which may communicate, and may
+    fail before the first step or inside an accumulation.
 
     Attributes:
         tolerated: The level of each tensor that is intentionally not finite, by name.
@@ -33,7 +36,9 @@ class FiniteCheck:
     def __init__(self) -> None:
         self._checked: set[str] = set()
         self._saved: Description | None = None
-        self._sharded: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
+        self._sharded: weakref.WeakValueDictionary[str, torch.Tensor] = (
+            weakref.WeakValueDictionary()
+        )
         self.tolerated: dict[str, int] = {}
 
     def resume(self, saved: Description) -> None:
@@ -42,25 +47,35 @@ class FiniteCheck:
         self.tolerated = dict(saved.tolerated)
 
     def record_baseline(self, items: Items) -> None:
-        """Tolerate the values with which training starts. After a resize, they can be in the shard of another rank."""
+        """Tolerate the values with which training starts.
+
+        After a resize, they can be in the shard of another rank.
+        """
         found, _ = self._measure(items)
         if self._saved is not None:
             self._checked.update(found)
         if self._saved is None or self._saved.is_finite:
             self.tolerated |= {
-                name: level for name, level in found.items() if level > self.tolerated.get(name, Level.FINITE)
+                name: level
+                for name, level in found.items()
+                if level > self.tolerated.get(name, Level.FINITE)
             }
         self._saved = None
 
     def find_suspect(self, items: Items) -> str | None:
         """Return the name of the first suspect tensor on this rank, if there is one."""
         found, buffers = self._measure(items)
-        self.tolerated = rules.tolerate_new(self.tolerated, found, found.keys() - self._checked, buffers)
+        self.tolerated = rules.tolerate_new(
+            self.tolerated, found, found.keys() - self._checked, buffers
+        )
         self._checked.update(found)
         return rules.first_suspect(found, self.tolerated, buffers)
 
     def _parameters(self, path: str, module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yield the parameters that this rank owns. After an evaluation, FSDP2 may leave gathered copies in place."""
+        """Yield the parameters that this rank owns.
+
+        After an evaluation, FSDP2 may leave gathered copies in place.
+        """
         for key, parameter in module.named_parameters():
             name = f"{path}.{key}"
             if is_dtensor(parameter):
@@ -70,7 +85,9 @@ class FiniteCheck:
     def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
         """Return the level of each tensor, and the names of the buffers that are not statistics of a normalization."""
         modules = _modules(items)
-        named = [entry for path, module in modules.items() for entry in self._parameters(path, module)]
+        named = [
+            entry for path, module in modules.items() for entry in self._parameters(path, module)
+        ]
         for name, item in items.values.items():
             named += _optimizer_tensors(name, items.stand_in(item))
         buffers: set[str] = set()

@@ -33,7 +33,8 @@ class NumericalGuard:
         group: The ranks.
         agent: The socket to the agent.
         attached: The agent's reply to this rank.
-        confirm_reads: Raises an error if a failed collective may have affected the values that were read.
+        confirm_reads: Raises an error if a failed collective may have affected the values that were
+            read.
         before_rollback: Called on all ranks before they report a finding that ends the attempt.
 
     Attributes:
@@ -58,7 +59,8 @@ class NumericalGuard:
         self._only_alerts = attached.on_numerical_fault == "alert"
         self._compares_replicas = attached.numerical_checks.compare_replicas
         self._ignored: set[FaultKind] = set()
-        self._checked_after: int | None = None  # The value of `good_step` at the latest check between snapshots.
+        # The value of `good_step` at the latest check between snapshots.
+        self._checked_after: int | None = None
         self._suspect: str | None = None
         self._is_finite = True
         self._tracer: OriginTracer | None = None
@@ -87,7 +89,9 @@ class NumericalGuard:
 
     def annotate(self, description: Description) -> Description:
         """Add the result of the latest check to the description of a snapshot."""
-        return msgspec.structs.replace(description, tolerated=self._finite.tolerated, is_finite=self._is_finite)
+        return msgspec.structs.replace(
+            description, tolerated=self._finite.tolerated, is_finite=self._is_finite
+        )
 
     def step_starts(self) -> None:
         """Prepare the checks of a step, after any saved state has been restored."""
@@ -106,7 +110,8 @@ class NumericalGuard:
 
     def step_completed(self, step: int) -> None:
         """Check a repeated step, only for the kind of fault that has caused the replay."""
-        # The code between two steps may have caused the fault, so the replay lasts into the following step.
+        # The code between two steps may have caused the fault, so the replay lasts into the
+        # following step.
         self.conclude_replay(step - 1)
         if self.replay is None:
             return
@@ -130,9 +135,16 @@ class NumericalGuard:
         return self._group.is_true_on_all(not has_non_finite_gradients(self._items))
 
     def needs_early_check(self) -> bool:
-        """Return whether the logged loss is not finite. Since that may be harmless, it counts once per snapshot."""
+        """Return whether the logged loss is not finite.
+
+        Since that may be harmless, it counts once per snapshot.
+        """
         loss = recorder.latest().get("loss")
-        return loss is not None and not math.isfinite(loss.value) and self._checked_after != self.good_step
+        return (
+            loss is not None
+            and not math.isfinite(loss.value)
+            and self._checked_after != self.good_step
+        )
 
     def check(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
@@ -160,7 +172,9 @@ class NumericalGuard:
         self.conclude_replay(step - 1)
         if self._suspect is not None:
             skip_steps = (step, step) if self._tracer is not None and self.can_skip_steps else None
-            fault = NumericalFault("non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps)
+            fault = NumericalFault(
+                "non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps
+            )
             self._report(fault, on_all_ranks=False)
 
     def _ensure_baseline(self) -> None:
@@ -171,7 +185,8 @@ class NumericalGuard:
                 self._replicas.record_baseline(self._items)
 
     def _judge_finite(self, step: int) -> None:
-        # A rank whose collective has failed raises here, so that no rank reports the resulting values.
+        # A rank whose collective has failed raises here, so that no rank reports the resulting
+        # values.
         self._confirm_reads()
         tensor = self._group.first(self._suspect, str)
         self._is_finite = tensor is None
@@ -197,7 +212,11 @@ class NumericalGuard:
     def _judge_replicas(self, step: int) -> None:
         self._confirm_reads()
         if (found := self._replicas.compare()) is not None:
-            self._report(NumericalFault("replicas-differ", step, self.good_step, found.tensor, rank=found.rank))
+            self._report(
+                NumericalFault(
+                    "replicas-differ", step, self.good_step, found.tensor, rank=found.rank
+                )
+            )
 
     def _report(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
@@ -212,12 +231,15 @@ class NumericalGuard:
             self._send("recurred", fault)
             return
         for stream in (sys.stdout, sys.stderr):
-            with suppress(AttributeError, OSError, ValueError):  # The script may have replaced or closed it.
+            # The script may have replaced or closed it.
+            with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
         if on_all_ranks:
             self._before_rollback()
         self._send("recurred" if has_recurred else "detected", fault)
-        while True:  # The agent kills this rank. An exception would let the script save the suspect state itself.
+        # The agent kills this rank. An exception would let the script save the suspect state
+        # itself.
+        while True:
             agent_channel.receive(self._agent)
 
     def _send(self, outcome: FaultOutcome, fault: NumericalFault) -> None:

@@ -31,11 +31,20 @@ def readable_shard(tensor: torch.Tensor | None) -> torch.Tensor | None:
 
 
 def measure(tensors: Sequence[torch.Tensor]) -> list[Level]:
-    """Return the level of each dense tensor. Finite tensors are normally read once, with one synchronization."""
-    candidates = {index: _as_real(tensor) for index, tensor in enumerate(tensors) if _can_be_non_finite(tensor)}
+    """Return the level of each dense tensor.
+
+    Finite tensors are normally read once, with one synchronization.
+    """
+    candidates = {
+        index: _as_real(tensor)
+        for index, tensor in enumerate(tensors)
+        if _can_be_non_finite(tensor)
+    }
     sums = _reduce(candidates, torch.sum)
     # A sum can overflow, and infinities of both signs add up to NaN.
-    unclear = {index: candidates[index] for index, total in sums.items() if not math.isfinite(total)}
+    unclear = {
+        index: candidates[index] for index, total in sums.items() if not math.isfinite(total)
+    }
     levels = [Level.FINITE] * len(tensors)
     for index, magnitude in _reduce(unclear, _largest_magnitude).items():
         if not math.isfinite(magnitude):
@@ -45,8 +54,13 @@ def measure(tensors: Sequence[torch.Tensor]) -> list[Level]:
 
 def worst(tensors: Iterable[torch.Tensor | None]) -> Level:
     """Return the highest level among this rank's parts of some tensors, which may be sparse."""
-    dense = (one.coalesce().values() if one.is_sparse else one for one in tensors if one is not None)
-    return max(measure([shard for shard in map(readable_shard, dense) if shard is not None]), default=Level.FINITE)
+    dense = (
+        one.coalesce().values() if one.is_sparse else one for one in tensors if one is not None
+    )
+    return max(
+        measure([shard for shard in map(readable_shard, dense) if shard is not None]),
+        default=Level.FINITE,
+    )
 
 
 def _can_be_non_finite(tensor: torch.Tensor) -> bool:
@@ -62,10 +76,13 @@ def _as_real(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _largest_magnitude(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.maximum(tensor.amax(), -tensor.amin())  # `abs()` and `isfinite()` would allocate a whole tensor.
+    # `abs()` and `isfinite()` would allocate a whole tensor.
+    return torch.maximum(tensor.amax(), -tensor.amin())
 
 
-def _reduce(tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]) -> dict[int, float]:
+def _reduce(
+    tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]
+) -> dict[int, float]:
     by_kind = collections.defaultdict(list)
     for index, tensor in tensors.items():
         by_kind[tensor.device, tensor.dtype].append(index)
@@ -77,14 +94,21 @@ def _reduce(tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor]
             try:
                 values = _stack([_apply(reduction, tensors[index]) for index in batch])
             except torch.OutOfMemoryError:
-                values = _stack([_apply(reduction, tensor_bytes.to_host(tensors[index])) for index in batch])
+                values = _stack(
+                    [_apply(reduction, tensor_bytes.to_host(tensors[index])) for index in batch]
+                )
             results.append((batch, downloads.start(values)))
     downloads.wait()
-    return {index: value for batch, values in results for index, value in zip(batch, values.tolist(), strict=True)}
+    return {
+        index: value
+        for batch, values in results
+        for index, value in zip(batch, values.tolist(), strict=True)
+    }
 
 
 def _stack(scalars: list[torch.Tensor]) -> torch.Tensor:
-    with torch.autocast("cpu", enabled=False):  # If the loop runs under autocast to bf16, `stack` rejects fp16.
+    # If the loop runs under autocast to bf16, `stack` rejects fp16.
+    with torch.autocast("cpu", enabled=False):
         return torch.stack(scalars)
 
 
@@ -92,7 +116,8 @@ def _apply(reduction: Callable[[torch.Tensor], torch.Tensor], tensor: torch.Tens
     if tensor.itemsize > 1:
         return reduction(tensor)
     partial = []
-    for start in range(0, tensor.nbytes, _CONVERTED_BYTES):  # torch has no reductions for 8-bit floats.
+    # torch has no reductions for 8-bit floats.
+    for start in range(0, tensor.nbytes, _CONVERTED_BYTES):
         part = tensor_bytes.on_device(tensor, start, min(start + _CONVERTED_BYTES, tensor.nbytes))
         partial.append(reduction(part.view(tensor.dtype).float()))
     return reduction(torch.stack(partial))

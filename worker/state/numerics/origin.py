@@ -22,13 +22,21 @@ def has_non_finite_gradients(items: Items) -> bool:
     """Return whether a gradient that a declared optimizer would apply contains NaN or an infinity on this rank."""
     optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
     groups = [
-        group for optimizer in optimizers if items.stand_in(optimizer) is optimizer for group in optimizer.param_groups
+        group
+        for optimizer in optimizers
+        if items.stand_in(optimizer) is optimizer
+        for group in optimizer.param_groups
     ]
-    return levels.worst(parameter.grad for group in groups for parameter in group["params"]) is not Level.FINITE
+    return (
+        levels.worst(parameter.grad for group in groups for parameter in group["params"])
+        is not Level.FINITE
+    )
 
 
 class OriginTracer:
-    """Collects the evidence of one rank. Its hooks only read the gradients, and :meth:`close` removes them.
+    """Collects the evidence of one rank.
+
+    Its hooks only read the gradients, and :meth:`close` removes them.
 
     Attributes:
         evidence: That of the earliest step whose non-finite values can still reach the weights.
@@ -42,7 +50,10 @@ class OriginTracer:
         self.evidence: Evidence | None = None
 
     def watch(self) -> None:
-        """Observe the logged loss, and the gradients before DDP reduces them. FSDP2 does not expose its local ones."""
+        """Observe the logged loss, and the gradients before DDP reduces them.
+
+        FSDP2 does not expose its local ones.
+        """
 
         @unserializable_hook  # type: ignore[untyped-decorator]
         def record(gradient: torch.Tensor | None) -> None:
@@ -54,7 +65,9 @@ class OriginTracer:
 
         recorder.on_loss = self._record_loss
         for parameter in self._items.parameters():
-            is_observable = not is_dtensor(parameter) and levels.readable_shard(parameter) is not None
+            is_observable = (
+                not is_dtensor(parameter) and levels.readable_shard(parameter) is not None
+            )
             if parameter.requires_grad and is_observable and parameter not in self._hooks:
                 self._hooks[parameter] = parameter.register_hook(record)
 
@@ -66,14 +79,23 @@ class OriginTracer:
             self._bad_samples += samples
 
     def step_completed(self, step: int, *, is_state_good: bool) -> None:
-        """Update :attr:`evidence`. It is dropped if a scaler or the script has discarded the non-finite values."""
-        local_gradients = levels.worst(self._gradient_sums) is not Level.FINITE if self._gradient_sums else None
+        """Update :attr:`evidence`.
+
+        It is dropped if a scaler or the script has discarded the non-finite values.
+        """
+        local_gradients = (
+            levels.worst(self._gradient_sums) is not Level.FINITE if self._gradient_sums else None
+        )
         is_accumulated = has_non_finite_gradients(self._items)
         # A script may mask the missing values in its batches.
         is_batch_suspect = self._has_bad_batch and (local_gradients is None or not is_state_good)
-        if self.evidence is None and (local_gradients or is_accumulated or is_batch_suspect or self._has_bad_loss):
+        if self.evidence is None and (
+            local_gradients or is_accumulated or is_batch_suspect or self._has_bad_loss
+        ):
             samples = tuple((self._bad_samples or self._samples)[:_MAX_SAMPLES])
-            self.evidence = Evidence(step, local_gradients, self._has_bad_batch, self._has_bad_loss, samples)
+            self.evidence = Evidence(
+                step, local_gradients, self._has_bad_batch, self._has_bad_loss, samples
+            )
         if is_state_good and not is_accumulated and not self._items.has_unreduced_gradients():
             self.evidence = None
         self._start_step()

@@ -52,14 +52,22 @@ class ReplicaCheck:
             if path in self._unequal or len(ranks) < 2:
                 continue
             shards = _replicated_parameters(model)
-            computed = iter(checksums([shard for shard in shards.values() if identity(shard) not in known]))
-            values = [known[key] if key in known else next(computed) for key in map(identity, shards.values())]
+            computed = iter(
+                checksums([shard for shard in shards.values() if identity(shard) not in known])
+            )
+            values = [
+                known[key] if key in known else next(computed)
+                for key in map(identity, shards.values())
+            ]
             self._checksums[path] = dict(zip(shards, values, strict=True))
             digest = xxhash.xxh3_64_intdigest(repr(values).encode()) & _DIGEST_MASK
             self._current[path] = Replica(min(ranks), len(ranks), digest)
 
     def compare(self) -> Difference | None:
-        """Return how the replicas that were equal now differ. This is collective, and normally reduces one number."""
+        """Return how the replicas that were equal now differ.
+
+        This is collective, and normally reduces one number.
+        """
         group = self._group
         previous = self._current | self._previous
         self._previous = self._current
@@ -67,13 +75,18 @@ class ReplicaCheck:
             return None
         before = rules.find_divergences(group.all_gather(previous, dict[str, Replica]))
         now = rules.find_divergences(group.all_gather(self._current, dict[str, Replica]))
-        self._unequal.update(path for path, replica in self._current.items() if (path, replica.first_rank) in before)
+        self._unequal.update(
+            path for path, replica in self._current.items() if (path, replica.first_rank) in before
+        )
         found = next((divergence for key, divergence in now.items() if key not in before), None)
         if found is None:
             return None
         ours = self._checksums.get(found.model, {})
         reference = group.broadcast(ours, dict[str, int], source=found.reference_rank)
-        name = next((name for name, checksum in ours.items() if reference.get(name) != checksum), "parameters")
+        name = next(
+            (name for name, checksum in ours.items() if reference.get(name) != checksum),
+            "parameters",
+        )
         name = group.broadcast(name, str, source=found.rank)
         return Difference(f"{found.model}.module.{name}", found.rank if found.is_outvoted else None)
 
@@ -89,5 +102,6 @@ def _replicated_parameters(model: DistributedDataParallel) -> dict[str, torch.Te
     return {
         name: shard
         for name, parameter in model.module.named_parameters()
-        if name not in model.parameters_to_ignore and (shard := levels.readable_shard(parameter)) is not None
+        if name not in model.parameters_to_ignore
+        and (shard := levels.readable_shard(parameter)) is not None
     }

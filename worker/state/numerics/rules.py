@@ -1,4 +1,7 @@
-"""Decides which values are suspect, and which rank the evidence implicates. All functions are pure."""
+"""Decides which values are suspect, and which rank the evidence implicates.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,10 @@ class Divergence(NamedTuple):
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """Records which of a rank's own values were not finite in a step. None means that a value was not visible."""
+    """Records which of a rank's own values were not finite in a step.
+
+    None means that a value was not visible.
+    """
 
     step: int
     local_gradients: bool | None = None
@@ -46,11 +52,15 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 def tolerate_new(
-    tolerated: Mapping[str, int], levels: Mapping[str, Level], new: Collection[str], buffers: Collection[str]
+    tolerated: Mapping[str, int],
+    levels: Mapping[str, Level],
+    new: Collection[str],
+    buffers: Collection[str],
 ) -> dict[str, int]:
     """Return the tolerated levels after the first check of the ``new`` tensors.
 
-    A step may create a constant of ``-inf`` in any tensor, but only a buffer uses NaN as a placeholder.
+    A step may create a constant of ``-inf`` in any tensor, but only a buffer uses NaN as a
+    placeholder.
     """
     result = dict(tolerated)
     for name in new:
@@ -60,8 +70,13 @@ def tolerate_new(
     return result
 
 
-def first_suspect(levels: Mapping[str, Level], tolerated: Mapping[str, int], buffers: Collection[str]) -> str | None:
-    """Return the first tensor that exceeds its tolerated level. Masks and extrema in buffers may become infinite."""
+def first_suspect(
+    levels: Mapping[str, Level], tolerated: Mapping[str, int], buffers: Collection[str]
+) -> str | None:
+    """Return the first tensor that exceeds its tolerated level.
+
+    Masks and extrema in buffers may become infinite.
+    """
     for name, level in levels.items():
         if level > tolerated.get(name, Level.INFINITE if name in buffers else Level.FINITE):
             return name
@@ -70,10 +85,14 @@ def first_suspect(levels: Mapping[str, Level], tolerated: Mapping[str, int], buf
 
 def imbalance(replicas: Collection[Replica], rank: int) -> int:
     """Return a rank's term of a sum over all ranks that is zero if the replicas in each process group are equal."""
-    return sum(one.digest * (1 - one.group_size if rank == one.first_rank else 1) for one in replicas)
+    return sum(
+        one.digest * (1 - one.group_size if rank == one.first_rank else 1) for one in replicas
+    )
 
 
-def find_divergences(replicas: Sequence[Mapping[str, Replica]]) -> dict[tuple[str, int], Divergence]:
+def find_divergences(
+    replicas: Sequence[Mapping[str, Replica]],
+) -> dict[tuple[str, int], Divergence]:
     """Compare the replicas of all ranks, and return the differences by the model and the first rank of its group."""
     groups: dict[tuple[str, int], dict[int, list[int]]] = collections.defaultdict(dict)
     for rank, models in enumerate(replicas):
@@ -91,7 +110,9 @@ def find_divergences(replicas: Sequence[Mapping[str, Replica]]) -> dict[tuple[st
 def find_origin(evidence: Sequence[Evidence | None], detected_step: int) -> tuple[int, int | None]:
     """Return the step in which non-finite values first appeared, and a rank that produced them if one stands out."""
     step = min((one.step for one in evidence if one is not None), default=detected_step)
-    earliest = {rank: one for rank, one in enumerate(evidence) if one is not None and one.step == step}
+    earliest = {
+        rank: one for rank, one in enumerate(evidence) if one is not None and one.step == step
+    }
     by_gradients = [rank for rank, one in earliest.items() if one.local_gradients]
     by_loss = [rank for rank, one in earliest.items() if one.loss]
     by_batch = [rank for rank, one in earliest.items() if one.batch]

@@ -27,9 +27,9 @@ _log = log.get("checkpoint")
 class SnapshotMemory:
     """The memory for one snapshot: an anonymous, pre-faulted mapping that forked children do not inherit.
 
-    It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers) kills the process
-    without a message. If too little memory is free, it logs a warning and uses an unlinked file in the directory
-    ``spill``.
+    It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers)
+    kills the process without a message. If too little memory is free, it logs a warning and uses an
+    unlinked file in the directory ``spill``.
     """
 
     def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
@@ -40,7 +40,9 @@ class SnapshotMemory:
         self._map: mmap.mmap | None = None
 
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
-        """Return a byte array of length ``size`` for a snapshot. If the buffer has to grow, its content is lost.
+        """Return a byte array of length ``size`` for a snapshot.
+
+        If the buffer has to grow, its content is lost.
 
         Raises:
             StateError: If neither the memory nor the spill directory has enough free space.
@@ -50,7 +52,8 @@ class SnapshotMemory:
             self.size = 0
             wanted = max(_PAGE, -(-size // _PAGE) * _PAGE)
             self._map = self._allocate(wanted)
-            # torch releases the GIL while it fills the pages, but mmap.madvise(MADV_POPULATE_WRITE) would hold it.
+            # torch releases the GIL while it fills the pages, but mmap.madvise(MADV_POPULATE_WRITE)
+            # would hold it.
             torch.frombuffer(self._map, dtype=torch.uint8).zero_()
             self.size = wanted
         return np.frombuffer(self._map, np.uint8)[:size]
@@ -72,14 +75,15 @@ class SnapshotMemory:
             return self._allocate_file(size, free)
         except OSError as error:
             raise StateError(
-                f"a snapshot needs {_mb(size)} MB, but only {_mb(free)} MB of memory are free, and {self._spill} "
-                f"has no space either ({error.strerror})",
+                f"a snapshot needs {_mb(size)} MB, but only {_mb(free)} MB of memory are free, "
+                f"and {self._spill} has no space either ({error.strerror})",
                 hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
             ) from error
 
     def _allocate_file(self, size: int, free: int) -> mmap.mmap:
         with tempfile.TemporaryFile(dir=self._spill, prefix="reknit-snapshot-") as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # Writing to a sparse file on a full disk would raise SIGBUS.
+            # Writing to a sparse file on a full disk would raise SIGBUS.
+            os.posix_fallocate(file.fileno(), 0, size)
             mapped = mmap.mmap(file.fileno(), size)
         self.spilled = True
         _log.warning(
@@ -93,7 +97,10 @@ class SnapshotMemory:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Snapshot:
-    """All or part of the serialized state after ``step`` steps. Its memory is reused when no view of it remains."""
+    """All or part of the serialized state after ``step`` steps.
+
+    Its memory is reused when no view of it remains.
+    """
 
     step: int  # Number of committed steps, which is also the index of the next step.
     chain: int  # Rolling hash of the results of those steps.
@@ -101,9 +108,11 @@ class Snapshot:
     layout: Layout  # The offset of each tensor in the serialized state.
     memory: memoryview  # The serialized state, starting at the offset `first`.
     script: bytes = b""  # The serialized position in a stream.
-    seconds: float = 0.0  # Seconds that the snapshot cost the training, including the CPU time of the copy.
+    # Seconds that the snapshot cost the training, including the CPU time of the copy.
+    seconds: float = 0.0
     first: int = 0  # The offset of `memory` in the serialized state.
-    digests: tuple[int, int] = (0, 0)  # The digests of the weights and of the optimizer state, or 0 if unknown.
+    # The digests of the weights and of the optimizer state, or 0 if unknown.
+    digests: tuple[int, int] = (0, 0)
 
 
 def _mb(size: int) -> int:

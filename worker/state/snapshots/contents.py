@@ -24,7 +24,9 @@ from .file import pinning_device
 from .parts import Part
 
 Stored = frozenset[tuple[int, int, int, int, int]]
-"""The contents of a buffer: the checksum and size of each tensor, and the start, size and offset of its piece."""
+"""The contents of a buffer: the checksum and size of each tensor, and the start, size and offset of
+its piece.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,7 +43,11 @@ class WrittenPart:
 
 
 def agree_on_holders(
-    buckets: Sequence[sharing.Bucket], previous: Mapping[int, sharing.Holders], group: Group, *, number: int
+    buckets: Sequence[sharing.Bucket],
+    previous: Mapping[int, sharing.Holders],
+    group: Group,
+    *,
+    number: int,
 ) -> dict[int, sharing.Holders]:
     """Return the ranks that share each of this rank's buckets, by bucket ID. This is collective.
 
@@ -49,7 +55,8 @@ def agree_on_holders(
         buckets: This rank's buckets.
         previous: The result for the previous snapshot. It is checked before it is used.
         group: The ranks.
-        number: The number of the snapshot, with which the ranks take turns to provide the sample for that check.
+        number: The number of the snapshot, with which the ranks take turns to provide the sample
+            for that check.
     """
     all_ranks = sharing.Holders.of(range(group.size), group.rank)
     holders = {bucket.id: previous.get(bucket.id, all_ranks) for bucket in buckets}
@@ -64,14 +71,17 @@ def agree_on_holders(
 
 
 class PartContents:
-    """The share of a snapshot that this rank stores. The constructor computes the checksums, and is collective.
+    """The share of a snapshot that this rank stores.
+
+    The constructor computes the checksums, and is collective.
 
     Args:
         captured: The rank's serialized state.
         position: The serialized position of the rank's loops.
         header: The header of the part, without the fields that locate its contents.
         group: The ranks.
-        previous_holders: The attribute ``holders`` of the previous snapshot, which saves most of the communication.
+        previous_holders: The attribute ``holders`` of the previous snapshot, which saves most of
+            the communication.
     """
 
     def __init__(
@@ -82,24 +92,36 @@ class PartContents:
         group: Group,
         previous_holders: Mapping[int, sharing.Holders] | None = None,
     ) -> None:
-        self._tensors, description = captured.tensors, captured.description
+        self._tensors = captured.tensors
+        description = captured.description
         stored = [
-            msgspec.structs.replace(entry, checksum=checksum, device_checksum=uses_device_checksum(tensor))
+            msgspec.structs.replace(
+                entry, checksum=checksum, device_checksum=uses_device_checksum(tensor)
+            )
             for entry, tensor, checksum in zip(
-                description.tensors, self._tensors, captured.checksums or checksums(self._tensors), strict=True
+                description.tensors,
+                self._tensors,
+                captured.checksums or checksums(self._tensors),
+                strict=True,
             )
         ]
         buckets = sharing.make_buckets(stored)
-        self.holders = agree_on_holders(buckets, previous_holders or {}, group, number=header.snapshot[1])
+        self.holders = agree_on_holders(
+            buckets, previous_holders or {}, group, number=header.snapshot[1]
+        )
         stored, slices = sharing.place(stored, buckets, self.holders, group.rank)
-        trained = [stored[index] for index in (*description.parameters, *captured.optimizer_tensors)]
+        trained = [
+            stored[index] for index in (*description.parameters, *captured.optimizer_tensors)
+        ]
         replicated = repr([entry.checksum for entry in trained if not entry.sharded_like])
         self._description = msgspec.structs.replace(
             description,
             tensors=tuple(stored),
             position=position,
         )
-        header = msgspec.structs.replace(header, replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode()))
+        header = msgspec.structs.replace(
+            header, replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode())
+        )
         self.part, self._encoded = append_metadata(header, slices, self._description)
 
     @property
@@ -107,29 +129,44 @@ class PartContents:
         """The CUDA device for which the buffer should be pinned, if any."""
         return pinning_device(self._tensors)
 
-    def write(self, buffer: Buffer, present: Collection[tuple[int, ...]] = ()) -> tuple[WrittenPart, Stored]:
+    def write(
+        self, buffer: Buffer, present: Collection[tuple[int, ...]] = ()
+    ) -> tuple[WrittenPart, Stored]:
         """Copy the part into a buffer of ``part.size`` bytes, and return it with the identity of the buffer's bytes.
 
         Args:
             buffer: The target.
-            present: The second result of the previous call for this buffer. Unchanged tensors are not copied again.
+            present: The second result of the previous call for this buffer. Unchanged tensors are
+                not copied again.
         """
         stored = self._description.tensors
         pieces = {
-            (stored[piece.tensor].checksum, stored[piece.tensor].size, piece.start, piece.size, piece.offset): piece
+            (
+                stored[piece.tensor].checksum,
+                stored[piece.tensor].size,
+                piece.start,
+                piece.size,
+                piece.offset,
+            ): piece
             for piece in staging.pieces_of(stored, self.part.slices)
         }
-        staging.copy(self._tensors, [piece for key, piece in pieces.items() if key not in present], buffer)
+        staging.copy(
+            self._tensors, [piece for key, piece in pieces.items() if key not in present], buffer
+        )
         buffer.data[self.part.description_offset :][: len(self._encoded)] = self._encoded
         return WrittenPart(self.part, self._description, buffer), frozenset(pieces)
 
 
-def append_metadata(header: Part, slices: Sequence[Slice], description: Description) -> tuple[Part, bytes]:
+def append_metadata(
+    header: Part, slices: Sequence[Slice], description: Description
+) -> tuple[Part, bytes]:
     """Return the complete header of a part whose tensors fill ``slices``, and the metadata that follows them."""
     encoded = msgpack_codec.encode(description)
     table = shard_table.encode(description)
     *shared, private = slices
-    extended = msgspec.structs.replace(private, size=private.size + aligned(len(encoded) + len(table)))
+    extended = msgspec.structs.replace(
+        private, size=private.size + aligned(len(encoded) + len(table))
+    )
     part = msgspec.structs.replace(
         header,
         slices=(*shared, extended),

@@ -1,8 +1,9 @@
 """The shared memory file that holds one worker's data for a snapshot, in both modes.
 
-The file contains a header, a journal of the steps that were completed since the snapshot, and the data. The header is
-written last, so an interrupted write leaves the file marked as invalid. Writers alternate between two files, so the
-previous snapshot remains available. The files are anonymous, so the size limit of /dev/shm does not apply.
+The file contains a header, a journal of the steps that were completed since the snapshot, and the
+data. The header is written last, so an interrupted write leaves the file marked as invalid. Writers
+alternate between two files, so the previous snapshot remains available. The files are anonymous, so
+the size limit of /dev/shm does not apply.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ _log = log.get("state")
 
 
 class SnapshotFile:
-    """A mapping of a snapshot file. It is reused for many snapshots, because new pages are slow to fault in and to pin.
+    """A mapping of a snapshot file.
+
+    It is reused for many snapshots, because new pages are slow to fault in and to pin.
 
     Args:
         descriptor: The open file, which this object closes when it is deleted.
@@ -57,7 +60,8 @@ class SnapshotFile:
 
         Args:
             size: The number of bytes.
-            pin_for: The result of :func:`pinning_device`. Copies into page-locked memory are asynchronous and faster.
+            pin_for: The result of :func:`pinning_device`. Copies into page-locked memory are
+                asynchronous and faster.
         """
         if len(self._data) < size:
             capacity = size + headroom(size)
@@ -65,7 +69,8 @@ class SnapshotFile:
             self._map = self._grow(DATA + capacity)
             self._data = np.frombuffer(self._map, np.uint8, capacity, DATA)
             first_bytes = self._data[:: mmap.PAGESIZE]
-            np.add(first_bytes, 0, out=first_bytes)  # NumPy releases the GIL for this, but `mmap.madvise` does not.
+            # NumPy releases the GIL for this, but `mmap.madvise` does not.
+            np.add(first_bytes, 0, out=first_bytes)
             self._is_pinned = False
         if pin_for is not None and size and not self._is_pinned:
             _pin(self._data, pin_for)
@@ -83,7 +88,10 @@ class SnapshotFile:
         header.write(self.descriptor, part)
 
     def release(self) -> None:
-        """Invalidate the snapshot and free the pages. The file keeps its size, so mappings remain valid."""
+        """Invalidate the snapshot and free the pages.
+
+        The file keeps its size, so mappings remain valid.
+        """
         self.invalidate()
         self._map.madvise(mmap.MADV_REMOVE)
 
@@ -105,7 +113,8 @@ class SnapshotFile:
         return self._map[:DATA]
 
     def _grow(self, size: int) -> mmap.mmap:
-        os.posix_fallocate(self.descriptor, size - 1, 1)  # Unlike `ftruncate`, this cannot shrink a shared file.
+        # Unlike `ftruncate`, this cannot shrink a shared file.
+        os.posix_fallocate(self.descriptor, size - 1, 1)
         return mmap.mmap(self.descriptor, size)
 
 
@@ -117,7 +126,9 @@ def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
 def parse_journal(journal: bytes) -> tuple[int, dict[int, StepDigests]]:
     """Return the last step and the digests by step, given the bytes of a file from `JOURNAL` to `DATA`."""
     last_step, count = _COUNTS.unpack_from(journal)
-    records = _RECORD.iter_unpack(journal[_COUNTS.size :][: min(count, _MAX_RECORDS) * _RECORD.size])
+    records = _RECORD.iter_unpack(
+        journal[_COUNTS.size :][: min(count, _MAX_RECORDS) * _RECORD.size]
+    )
     return last_step, {step: StepDigests(*values) for step, *values in records}
 
 
@@ -129,14 +140,20 @@ def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
 def _pin(data: Buffer, device: torch.device) -> None:
     """Page-lock an array until it is deleted. Without that, copies are merely slower.
 
-    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that has not selected one.
+    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that
+    has not selected one.
     """
-    runtime, address, owner = torch.cuda.cudart(), data.ctypes.data, os.getpid()
-    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch would raise it.
+    runtime = torch.cuda.cudart()
+    address = data.ctypes.data
+    owner = os.getpid()
+    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch
+    # would raise it.
     with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(device,)) as thread:
         error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
     if int(error):
-        _log.warning("failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error))
+        _log.warning(
+            "failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error)
+        )
         return
 
     def unpin() -> None:

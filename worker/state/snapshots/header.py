@@ -1,4 +1,7 @@
-"""The header of a snapshot file, which marks the file as complete. An agent reads it without importing torch."""
+"""The header of a snapshot file, which marks the file as complete.
+
+An agent reads it without importing torch.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +29,16 @@ def write(descriptor: int, header: Part | None) -> None:
     """Write the header of a snapshot file. ``None`` marks the file as holding no valid snapshot."""
     encoded = msgpack_codec.encode(header) if header is not None else b""
     assert _PREFIX.size + len(encoded) <= SIZE
-    os.pwrite(descriptor, _PREFIX.pack(xxhash.xxh3_64_intdigest(encoded), len(encoded)) + encoded, 0)
+    os.pwrite(
+        descriptor, _PREFIX.pack(xxhash.xxh3_64_intdigest(encoded), len(encoded)) + encoded, 0
+    )
 
 
 def read(descriptor: int) -> Part | None:
     """Return the header of a snapshot file, or ``None`` if the file is incomplete."""
-    digest, length = _PREFIX.unpack(os.pread(descriptor, _PREFIX.size, 0).ljust(_PREFIX.size, b"\0"))
+    digest, length = _PREFIX.unpack(
+        os.pread(descriptor, _PREFIX.size, 0).ljust(_PREFIX.size, b"\0")
+    )
     encoded = os.pread(descriptor, min(length, SIZE), _PREFIX.size)
     if encoded and xxhash.xxh3_64_intdigest(encoded) == digest:
         with contextlib.suppress(WireError):

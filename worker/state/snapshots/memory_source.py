@@ -33,7 +33,9 @@ class MemorySource:
         context: This rank's configuration.
     """
 
-    def __init__(self, copies: Sequence[Copy], files: Mapping[str, int], context: RunContext) -> None:
+    def __init__(
+        self, copies: Sequence[Copy], files: Mapping[str, int], context: RunContext
+    ) -> None:
         self._context = context
         self._copies: list[list[Copy]] = [[] for _ in range(copies[0].part.world_size)]
         for copy in sorted(copies, key=lambda copy: copy.node != context.node):
@@ -46,13 +48,17 @@ class MemorySource:
             for copy in copies
             if copy.node == context.node
         }
-        # One connection to each node suffices, and keeps their number small for the agents of a large job.
+        # One connection to each node suffices, and keeps their number small for the agents of a
+        # large job.
         self._connections: dict[str, socket.socket] = {}
         self._locks = {copy.node: threading.Lock() for copy in copies}
         self._errors: dict[str, str] = {}  # Why a node is unreachable.
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
-        """Return a byte range of a rank's part. Raises ``CheckpointError`` if its node does not respond."""
+        """Return a byte range of a rank's part.
+
+        Raises ``CheckpointError`` if its node does not respond.
+        """
         chosen = self._copies[rank][copy % len(self._copies[rank])]
         if chosen.node == self._context.node:
             return _view(self._mapped[chosen.name], DATA + offset, size)
@@ -64,7 +70,9 @@ class MemorySource:
                     return data
                 except (OSError, ReknitError) as error:
                     self._errors[chosen.node] = str(error)
-        raise CheckpointError(f"failed to read from node {chosen.node}: {self._errors[chosen.node]}")
+        raise CheckpointError(
+            f"failed to read from node {chosen.node}: {self._errors[chosen.node]}"
+        )
 
     def close(self) -> None:
         """Close the connections to other nodes."""
@@ -73,16 +81,21 @@ class MemorySource:
             self._connections.popitem()[1].close()
 
     def _download(self, copy: Copy, offset: int, target: memoryview) -> None:
-        """Read from another node. The agent may have closed an idle connection, or be too busy for a new one.
+        """Read from another node.
 
-        An unresponsive node gets as much time as the job gives it, so that a short outage costs no steps.
+        The agent may have closed an idle connection, or be too busy for a new one.
+
+        An unresponsive node gets as much time as the job gives it, so that a short outage costs no
+        steps.
         """
         deadline = time.monotonic() + self._context.unresponsive_timeout
         pauses = iter(_RETRY_PAUSES)
         while True:
             try:
                 if copy.node not in self._connections:
-                    self._connections[copy.node] = transfer.connect(self._context, copy.node, copy.address)
+                    self._connections[copy.node] = transfer.connect(
+                        self._context, copy.node, copy.address
+                    )
                 transfer.get(self._connections[copy.node], copy.name, offset, target)
                 return
             except (OSError, ReknitError) as error:

@@ -1,8 +1,8 @@
 """Defines the parts of a snapshot, and selects the snapshot to resume from.
 
-The bytes of the tensors are arranged in *segments*, one for each set of ranks that have identical tensors. Those ranks
-each store an equal *slice* of the segment. A rank's *part* consists of its slices, followed by its ``Description``
-and its table of DTensor shards.
+The bytes of the tensors are arranged in *segments*, one for each set of ranks that have identical
+tensors. Those ranks each store an equal *slice* of the segment. A rank's *part* consists of its
+slices, followed by its ``Description`` and its table of DTensor shards.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ NAN_MARK = 0xFFFFFF << 40
 """The bits that are set in the digest of weights that contain NaN."""
 
 SnapshotId = tuple[int, int]
-"""A snapshot's membership generation and its number within that generation. Later snapshots compare greater."""
+"""A snapshot's membership generation and its number within that generation.
+
+Later snapshots compare greater.
+"""
 
 
 class Part(StoredPart, frozen=True, kw_only=True):
@@ -34,19 +37,26 @@ class Part(StoredPart, frozen=True, kw_only=True):
     snapshot: SnapshotId = (0, 0)
     shard_table_size: int = 0  # The table follows the description; see `shard_table.py`.
     shard_table_digest: int = 0
-    first_shard_digest: int | None = None  # Covers the sharded parameters, if this rank has their first shards.
+    # Covers the sharded parameters, if this rank has their first shards.
+    first_shard_digest: int | None = None
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
-    inside_accumulation: bool = False  # A rank had gradients that its optimizer had not applied yet.
+    # A rank had gradients that its optimizer had not applied yet.
+    inside_accumulation: bool = False
     planned: bool = False  # The ranks stopped after this snapshot.
     loop_ended: bool = False  # An outermost loop had run to its end.
-    is_result: bool = False  # The checkpoint at the end of an outermost loop is written from this snapshot.
+    # The checkpoint at the end of an outermost loop is written from this snapshot.
+    is_result: bool = False
     evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
     losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
     final_checkpoints: tuple[str | None, ...] = ()
-    """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if it has none."""
-    labels: dict[str, int] = msgspec.field(default_factory=dict)  # In the part of rank 0; see `training_labels.py`.
-    batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)  # In the part of rank 0, by training.
+    """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if
+    it has none.
+    """
+    # In the part of rank 0; see `training_labels.py`.
+    labels: dict[str, int] = msgspec.field(default_factory=dict)
+    # In the part of rank 0, by training.
+    batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)
 
     @property
     def training(self) -> int:
@@ -96,7 +106,8 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     address: str  # Where the node's agent serves it.
     last_step: int  # The last step that the rank completed while this was its latest snapshot.
-    has_digests: bool = False  # Whether its journal has any. They are too large to send to all ranks.
+    # Whether its journal has any. They are too large to send to all ranks.
+    has_digests: bool = False
 
 
 def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
@@ -111,7 +122,8 @@ def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
 def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
     """Return the snapshots for which the data of every rank is available, each as a list of copies in rank order."""
     found: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
-    for copy in sorted(copies, key=lambda copy: copy.last_step):  # The original has more digests than its replica.
+    # The original has more digests than its replica.
+    for copy in sorted(copies, key=lambda copy: copy.last_step):
         found[copy.part.snapshot][copy.part.rank] = copy
     return {
         snapshot: [parts[rank] for rank in sorted(parts)]
@@ -134,17 +146,22 @@ def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
 
 
 def choose(
-    complete: Mapping[SnapshotId, Sequence[Copy]], world_size: int, *, fixed_interval: bool, is_rollback: bool = False
+    complete: Mapping[SnapshotId, Sequence[Copy]],
+    world_size: int,
+    *,
+    fixed_interval: bool,
+    is_rollback: bool = False,
 ) -> SnapshotId:
     """Select the snapshot to resume from, which is normally the latest one.
 
     The previous snapshot is selected instead in two cases:
 
-    * The latest snapshot was taken after the loop ended. The last iteration must run again, because the code after the
-      loop may use its variables.
-    * No weight hashes were recorded after the latest snapshot, so the resumed run could not be verified, and the steps
-      between the two snapshots are cheap to repeat. With ``fixed_interval``, at most one step is repeated for this
-      purpose. This does not apply to a rollback, which has announced its step.
+    * The latest snapshot was taken after the loop ended. The last iteration must run again, because
+      the code after the loop may use its variables.
+    * No weight hashes were recorded after the latest snapshot, so the resumed run could not be
+      verified, and the steps between the two snapshots are cheap to repeat. With
+      ``fixed_interval``, at most one step is repeated for this purpose. This does not apply to a
+      rollback, which has announced its step.
     """
     latest = complete[max(complete)]
     part = latest[0].part
@@ -158,4 +175,8 @@ def choose(
     brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
     cheap = brief or part.step - previous.step == 1
     verifiable = any(copy.has_digests for copy in latest)
-    return previous.snapshot if part.loop_ended or (cheap and not verifiable and not is_rollback) else part.snapshot
+    return (
+        previous.snapshot
+        if part.loop_ended or (cheap and not verifiable and not is_rollback)
+        else part.snapshot
+    )

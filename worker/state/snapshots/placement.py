@@ -10,7 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 COPIES = 3
-"""Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is being written."""
+"""Two snapshots alternate.
+
+A third copy exists while a replica arrives, or while a slow checkpoint is being written.
+"""
 
 
 def headroom(size: int) -> int:
@@ -44,7 +47,10 @@ class Node:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Placement:
-    """Where the replicas go, and how much memory that takes. Both mappings are keyed by the names of nodes."""
+    """Where the replicas go, and how much memory that takes.
+
+    Both mappings are keyed by the names of nodes.
+    """
 
     holders: dict[str, str]  # A node without an entry has no replica.
     needed: dict[str, int]
@@ -70,7 +76,8 @@ def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
     """Yield a placement that separates regions, then zones, then racks, and finally one with a replica on each node."""
     ordered = sorted(nodes, key=lambda node: node.location)
     half = len(ordered) // 2
-    # This leaves every zone and rack that has at most half of the nodes. Without labels, it is still likely to.
+    # This leaves every zone and rack that has at most half of the nodes. Without labels, it is
+    # still likely to.
     opposite = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True)) if half else {}
     for depth in range(1, len(ordered[0].location) + 1):
         if len({node.location[:depth] for node in nodes}) > 1:
@@ -80,13 +87,20 @@ def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
 
 def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
     """Move each replica that shares the first ``depth`` labels with its node to the least loaded node that does not."""
-    holders = {node: holder for node, holder in opposite.items() if node.location[:depth] != holder.location[:depth]}
+    holders = {
+        node: holder
+        for node, holder in opposite.items()
+        if node.location[:depth] != holder.location[:depth]
+    }
     load = collections.Counter(holder.name for holder in holders.values())
     remaining = [node for node in opposite if node not in holders]
-    # Only a location with more than half of the nodes is opposite to itself, so there is at most one.
+    # Only a location with more than half of the nodes is opposite to itself, so there is at most
+    # one.
     crowded = {node.location[:depth] for node in remaining}
     outside = [
-        (load[one.name], order, one) for order, one in enumerate(opposite) if one.location[:depth] not in crowded
+        (load[one.name], order, one)
+        for order, one in enumerate(opposite)
+        if one.location[:depth] not in crowded
     ]
     heapq.heapify(outside)
     for node in remaining:
@@ -97,18 +111,24 @@ def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
 
 
 def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Placement:
-    """Redirect the replicas for nodes that leave. The ranks stop after this snapshot, so each needs only one copy."""
+    """Redirect the replicas for nodes that leave.
+
+    The ranks stop after this snapshot, so each needs only one copy.
+    """
     names = {node.name: holder.name for node, holder in holders.items() if not holder.leaving}
 
     def load(node: Node) -> tuple[int, str]:
         return needed[node.name], node.name
 
-    staying: dict[tuple[str, ...], list[Node]] = collections.defaultdict(list)  # By location, least loaded first.
+    # By location, least loaded first.
+    staying: dict[tuple[str, ...], list[Node]] = collections.defaultdict(list)
     for node in sorted(holders, key=load):
         if not node.leaving:
             staying[node.location].append(node)
     # A node that leaves comes first, because its replica is the only copy that remains.
-    for node in sorted((node for node in holders if node.name not in names), key=lambda node: not node.leaving):
+    for node in sorted(
+        (node for node in holders if node.name not in names), key=lambda node: not node.leaving
+    ):
         choices = []
         for location, others in staying.items():
             for index, other in enumerate(others):

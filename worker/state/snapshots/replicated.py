@@ -41,18 +41,25 @@ class _Inventory(msgspec.Struct, frozen=True, array_like=True):
 class ReplicatedSnapshots:
     """Writes one rank's state snapshots to shared memory, and replicates them to another node.
 
-    The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It overwrites snapshot
-    ``n - 1`` only after every rank has written and replicated snapshot ``n``, so one complete snapshot survives the
-    loss of any rank or of any one node.
+    The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It
+    overwrites snapshot ``n - 1`` only after every rank has written and replicated snapshot ``n``,
+    so one complete snapshot survives the loss of any rank or of any one node.
     """
 
     def __init__(
-        self, group: Group, agent: socket.socket, attached: agent_channel.Attached, context: RunContext
+        self,
+        group: Group,
+        agent: socket.socket,
+        attached: agent_channel.Attached,
+        context: RunContext,
     ) -> None:
-        self._group, self._agent, self._context = group, agent, context
+        self._group = group
+        self._agent = agent
+        self._context = context
         self._generation = attached.generation
         self._has_spares = bool(attached.snapshot_spares)
-        self._inherited: dict[str, int] = {}  # Name -> descriptor, for the files of earlier attempts.
+        # Name -> descriptor, for the files of earlier attempts.
+        self._inherited: dict[str, int] = {}
         found = []
         for name, path in attached.files.items():
             with suppress(OSError):  # A replica that was still arriving has replaced the file.
@@ -82,8 +89,12 @@ class ReplicatedSnapshots:
             msgpack_codec.decode(msgpack_codec.inflate(data), _Inventory) for data in gathered
         ]
         unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
-        self.copies = [copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)]
-        """The snapshot copies from before the restart that the current nodes and the spares hold in memory."""
+        self.copies = [
+            copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)
+        ]
+        """The snapshot copies from before the restart that the current nodes and the spares hold in
+        memory.
+        """
         self.has_only_abandoned_copies = bool(unique) and not self.copies
         self.latest: SnapshotId | None = None
         """The snapshot that was last written or resumed from."""
@@ -98,22 +109,34 @@ class ReplicatedSnapshots:
         self.replication_seconds = 0.0
         """An estimate of the CPU time that sending and receiving the latest replica took."""
         self.allocation_seconds = 0.0
-        """The time that the latest snapshot spent on new memory, which later snapshots do not repeat."""
+        """The time that the latest snapshot spent on new memory, which later snapshots do not
+        repeat.
+        """
         self._replication_error: str | None = None
-        os.register_at_fork(after_in_child=self._close_inherited)  # A loader must not keep released files alive.
+        # A loader must not keep released files alive.
+        os.register_at_fork(after_in_child=self._close_inherited)
 
     @property
     def addresses(self) -> dict[str, str]:
         """Where the agent of each node serves its snapshot files, by node.
 
-        Spares are included until the ranks have a snapshot of their own, because a saver may need their parts.
+        Spares are included until the ranks have a snapshot of their own, because a saver may need
+        their parts.
         """
-        holders = {} if self._latest_file is not None else {copy.node: copy.address for copy in self.copies}
+        holders = (
+            {}
+            if self._latest_file is not None
+            else {copy.node: copy.address for copy in self.copies}
+        )
         return holders | {one.node: one.address for one in self._inventories}
 
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
         """Return whether no rank has begun to overwrite this node's :attr:`copies` of a snapshot."""
-        ours = (copy for copy in self.copies if (copy.node, copy.part.snapshot) == (self._context.node, snapshot))
+        ours = (
+            copy
+            for copy in self.copies
+            if (copy.node, copy.part.snapshot) == (self._context.node, snapshot)
+        )
         return all(header.read(self._inherited[copy.name]) == copy.part for copy in ours)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
@@ -121,7 +144,8 @@ class ReplicatedSnapshots:
         copies = [
             copy
             for copy in self.copies
-            if copy.part.snapshot == snapshot and (copy.node != self._context.node or copy.name in self._inherited)
+            if copy.part.snapshot == snapshot
+            and (copy.node != self._context.node or copy.name in self._inherited)
         ]
         return MemorySource(copies, self._inherited, self._context)
 
@@ -137,8 +161,8 @@ class ReplicatedSnapshots:
                 transfer.get(connection, copy.name, JOURNAL, memoryview(journal))
         except (OSError, ReknitError) as error:
             report(
-                f"warning: failed to read the digests of rank {copy.part.rank} from node {copy.node}, so the steps "
-                f"that this rank repeats are not compared: {error}"
+                f"warning: failed to read the digests of rank {copy.part.rank} from node "
+                f"{copy.node}, so the steps that this rank repeats are not compared: {error}"
             )
             return {}
         return parse_journal(bytes(journal))[1]
@@ -152,18 +176,23 @@ class ReplicatedSnapshots:
         """
         self.wait_for_replication()
         demand = Demand(size, leaving, self._memory_budget())
-        if self._group.is_true_on_all(self._demand is not None and self._demand.is_close_to(demand)):
+        if self._group.is_true_on_all(
+            self._demand is not None and self._demand.is_close_to(demand)
+        ):
             return True
         self._demand = None
         nodes = self._nodes(self._group.all_gather(demand, Demand))
-        # During a storage outage, the best checkpoint waits in memory behind the one that is being written.
+        # During a storage outage, the best checkpoint waits in memory behind the one that is being
+        # written.
         placement = place_replicas(nodes, own_copies=COPIES + bool(self._context.keep_best))
         holder = placement.holders.get(self._context.node)
         self._peer = next((one for one in self._inventories if one.node == holder), None)
         for node in nodes:
             if (needed := placement.needed[node.name]) > (budget := node.budget):
                 shortage = describe_shortage(node.name, needed, budget)
-                self._group.report(f"warning: {shortage}, so a failure costs all steps since the latest checkpoint")
+                self._group.report(
+                    f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
+                )
                 self._release_inherited()
                 self._release_older_file()
                 self._report_replication(None)
@@ -176,7 +205,8 @@ class ReplicatedSnapshots:
 
         Args:
             contents: The part.
-            in_use: The snapshots that must not be overwritten, because checkpoints are being written from them.
+            in_use: The snapshots that must not be overwritten, because checkpoints are being
+                written from them.
         """
         start_time = time.monotonic()
         number = self._next_file(in_use)
@@ -190,7 +220,9 @@ class ReplicatedSnapshots:
         self._latest_file = file
         if self._peer is not None:
             data = file.metadata(), buffer.data
-            self._replication = self._background.submit(self._replicate, self._peer, self._file_name(number), data)
+            self._replication = self._background.submit(
+                self._replicate, self._peer, self._file_name(number), data
+            )
         return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
@@ -209,7 +241,10 @@ class ReplicatedSnapshots:
             self._replication.result()
 
     def _memory_budget(self) -> int:
-        """Return the bytes that this node's snapshots may take. It is measured before the first one is allocated."""
+        """Return the bytes that this node's snapshots may take.
+
+        It is measured before the first one is allocated.
+        """
         if self._budget is None:
             self._budget = memory_budget(self._context.snapshot_memory, self._inherited.values())
         return self._budget
@@ -221,8 +256,11 @@ class ReplicatedSnapshots:
         if older is None:
             self._release_inherited()
             if self._has_spares:
-                agent_channel.send(self._agent, agent_channel.Peers(self._generation, self.addresses))
-        if older is None or older.snapshot in in_use:  # The checkpoint writer keeps the old pages alive.
+                agent_channel.send(
+                    self._agent, agent_channel.Peers(self._generation, self.addresses)
+                )
+        # The checkpoint writer keeps the old pages alive.
+        if older is None or older.snapshot in in_use:
             self._create_file(number)
         return number
 
@@ -243,14 +281,19 @@ class ReplicatedSnapshots:
     def _release_inherited(self) -> None:
         """Release the files from before the restart, except for those of the latest snapshot."""
         keep = {
-            copy.name for copy in self.copies if (copy.node, copy.part.snapshot) == (self._context.node, self.latest)
+            copy.name
+            for copy in self.copies
+            if (copy.node, copy.part.snapshot) == (self._context.node, self.latest)
         }
         for name in self._inherited.keys() - keep:
             os.close(self._inherited.pop(name))
             agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
 
     def _release_older_file(self) -> None:
-        """Release the older of this rank's files. The latest snapshot remains useful until the next checkpoint."""
+        """Release the older of this rank's files.
+
+        The latest snapshot remains useful until the next checkpoint.
+        """
         number = self._pair.next_number()
         if self._pair.files.pop(number, None) is not None:
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))

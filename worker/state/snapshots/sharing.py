@@ -1,11 +1,14 @@
-"""Divides the tensors that are identical on several ranks among those ranks. All functions are pure.
+"""Divides the tensors that are identical on several ranks among those ranks.
 
-To keep the exchange small with thousands of tensors and hundreds of ranks, the ranks compare *buckets* of tensors. A
-bucket's key covers the checksums of all its tensors, so a tensor that differs between ranks is stored by each of them,
-together with the rest of its bucket.
+All functions are pure.
 
-The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous snapshot with one
-all-reduce of a fixed size, and exchange only the keys of the buckets that fail this check.
+To keep the exchange small with thousands of tensors and hundreds of ranks, the ranks compare
+*buckets* of tensors. A bucket's key covers the checksums of all its tensors, so a tensor that
+differs between ranks is stored by each of them, together with the rest of its bucket.
+
+The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous
+snapshot with one all-reduce of a fixed size, and exchange only the keys of the buckets that fail
+this check.
 """
 
 from __future__ import annotations
@@ -25,8 +28,10 @@ from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 
 _BUCKETS_PER_KIND = 32
-_CHECKS = 256  # If several buckets share a check and one of them fails it, the keys of all of them are exchanged.
-_SMALL_BYTES = 16 * 1024  # Small tensors, such as batch norm statistics, often differ. They get their own buckets.
+# If several buckets share a check and one of them fails it, the keys of all of them are exchanged.
+_CHECKS = 256
+# Small tensors, such as batch norm statistics, often differ. They get their own buckets.
+_SMALL_BYTES = 16 * 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,21 +64,32 @@ class Holders(NamedTuple):
 
 
 def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
-    """Group tensors with checksums into buckets. Buckets that several ranks have are in the same order on each."""
+    """Group tensors with checksums into buckets.
+
+    Buckets that several ranks have are in the same order on each.
+    """
     kinds = collections.defaultdict(list)
     for index, tensor in enumerate(tensors):
-        kinds[tensor.path.partition(".")[0], bool(tensor.sharded_like), tensor.size < _SMALL_BYTES].append(index)
+        kinds[
+            tensor.path.partition(".")[0], bool(tensor.sharded_like), tensor.size < _SMALL_BYTES
+        ].append(index)
     buckets = []
     for kind, indices in sorted(kinds.items()):
         length = -(-len(indices) // _BUCKETS_PER_KIND)
         for first in range(0, len(indices), length):
             members = [tensors[index] for index in indices[first : first + length]]
-            key = _digest(kind, first, [(one.path, one.global_offset, one.size, one.checksum) for one in members])
+            key = _digest(
+                kind,
+                first,
+                [(one.path, one.global_offset, one.size, one.checksum) for one in members],
+            )
             buckets.append(Bucket(_digest(kind, first), key, indices[first : first + length]))
     return buckets
 
 
-def find_holders(buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int) -> dict[int, Holders]:
+def find_holders(
+    buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int
+) -> dict[int, Holders]:
     """Return the holders of a rank's buckets by bucket ID, given the keys of every rank."""
     ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
     for other, theirs in enumerate(keys):
@@ -87,19 +103,22 @@ def check_terms(
 ) -> list[int]:
     """Return a rank's terms of an exclusive or over all ranks, which is zero where the assumed holders are valid.
 
-    Each holder contributes one digest for itself and one for the next holder. All digests cancel only if the holders
-    agree on the key and on their set.
+    Each holder contributes one digest for itself and one for the next holder. All digests cancel
+    only if the holders agree on the key and on their set.
 
     Args:
         buckets: The rank's buckets.
         assumed: Their assumed holders, by bucket ID.
-        sample: The assumed segment of each key on one rank. It reveals buckets that have become identical.
+        sample: The assumed segment of each key on one rank. It reveals buckets that have become
+            identical.
         rank: The rank.
     """
     terms = [0] * _CHECKS
     for bucket in buckets:
         holders = assumed[bucket.id]
-        term = _digest(bucket.key, holders.segment, rank) ^ _digest(bucket.key, holders.segment, holders.next_rank)
+        term = _digest(bucket.key, holders.segment, rank) ^ _digest(
+            bucket.key, holders.segment, holders.next_rank
+        )
         if sample.get(bucket.key, holders.segment) != holders.segment:
             term = _digest(bucket.key, rank)  # No other term cancels this one.
         terms[bucket.check] ^= term >> 1  # The all-reduce has signed integers.
@@ -107,7 +126,10 @@ def check_terms(
 
 
 def place(
-    tensors: Sequence[StoredTensor], buckets: Sequence[Bucket], holders: Mapping[int, Holders], rank: int
+    tensors: Sequence[StoredTensor],
+    buckets: Sequence[Bucket],
+    holders: Mapping[int, Holders],
+    rank: int,
 ) -> tuple[list[StoredTensor], list[Slice]]:
     """Give each tensor of a rank a location in a segment, and return the tensors and the slices that the rank stores.
 
@@ -124,11 +146,15 @@ def place(
         segments[holders[bucket.id]].append(bucket)
     private = Holders.of([rank], rank)
     segments[private] = segments.pop(private, [])
-    placed, slices, part_size = list(tensors), [], 0
+    placed = list(tensors)
+    slices = []
+    part_size = 0
     for ranks, members in segments.items():
         size = 0
         for index in itertools.chain.from_iterable(bucket.indices for bucket in members):
-            placed[index] = msgspec.structs.replace(tensors[index], segment=ranks.segment, offset=size)
+            placed[index] = msgspec.structs.replace(
+                tensors[index], segment=ranks.segment, offset=size
+            )
             size += aligned(tensors[index].size)
         share = -(-size // (ranks.size * mmap.PAGESIZE)) * mmap.PAGESIZE
         start = share * ranks.position

@@ -16,9 +16,14 @@ _RETRY_PAUSE = 1.0
 
 
 def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> list[Copy]:
-    """Return the copies on some nodes, given their names and addresses. Like replicas, they have no digests."""
+    """Return the copies on some nodes, given their names and addresses.
+
+    Like replicas, they have no digests.
+    """
     deadline = time.monotonic() + context.unresponsive_timeout
-    return [copy for node, address in spares for copy in _copies_on(context, node, address, deadline)]
+    return [
+        copy for node, address in spares for copy in _copies_on(context, node, address, deadline)
+    ]
 
 
 def _copies_on(context: RunContext, node: str, address: str, deadline: float) -> list[Copy]:
@@ -29,7 +34,10 @@ def _copies_on(context: RunContext, node: str, address: str, deadline: float) ->
         except (OSError, ReknitError) as error:
             has_responded = isinstance(error, ReknitError | ConnectionRefusedError)
             if has_responded or time.monotonic() >= deadline:
-                report(f"warning: failed to list the snapshots on spare node {node}, so they are not used: {error}")
+                report(
+                    f"warning: failed to list the snapshots on spare node {node}, so they are not "
+                    f"used: {error}"
+                )
                 return []
             time.sleep(_RETRY_PAUSE)
         else:

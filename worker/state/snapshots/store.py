@@ -13,14 +13,18 @@ from . import header
 from .file import SnapshotFile
 from .parts import Part
 
-_USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take, unless --snapshot-memory is set.
+# The fraction of the free memory that snapshots may take, unless --snapshot-memory is set.
+_USABLE_MEMORY = 0.8
 
 
 class FilePair:
-    """Two snapshot files. If their writer is killed while it overwrites the older snapshot, the latest one remains.
+    """Two snapshot files.
 
-    The headers alone determine the rotation, so any process can continue it. In restart mode, each rank creates its own
-    pair. In ring mode, the workers of a node share one, and the holder of its lock writes.
+    If their writer is killed while it overwrites the older snapshot, the latest one remains.
+
+    The headers alone determine the rotation, so any process can continue it. In restart mode, each
+    rank creates its own pair. In ring mode, the workers of a node share one, and the holder of its
+    lock writes.
 
     Attributes:
         files: The files that exist so far, by number.
@@ -29,7 +33,9 @@ class FilePair:
     def __init__(self, paths: Sequence[str] = ()) -> None:
         self.files: dict[int, SnapshotFile] = {}
         with contextlib.suppress(OSError):  # The agent that held the files has exited.
-            self.files = dict(enumerate(SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths))
+            self.files = dict(
+                enumerate(SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths)
+            )
 
     def headers(self) -> dict[int, Part]:
         """Return the header of each file that holds a valid snapshot, by number."""
@@ -45,7 +51,9 @@ class FilePair:
 
     def find(self, part: Part) -> SnapshotFile | None:
         """Return the file that holds a snapshot, or None if the snapshot has been overwritten."""
-        return next((file for file in self.files.values() if header.read(file.descriptor) == part), None)
+        return next(
+            (file for file in self.files.values() if header.read(file.descriptor) == part), None
+        )
 
     def invalidate(self) -> None:
         """Mark both files as holding no valid snapshot."""
@@ -61,12 +69,18 @@ class FilePair:
                 file.release()
 
     def lock_for_writing(self) -> bool:
-        """Become the only writer until this process exits. Return False if another process reads or writes."""
+        """Become the only writer until this process exits.
+
+        Return False if another process reads or writes.
+        """
         return self._lock(fcntl.LOCK_EX)
 
     @contextlib.contextmanager
     def locked_for_reading(self) -> Iterator[bool]:
-        """Exclude writers inside the block, or yield False if there is one. The writer itself must not call this."""
+        """Exclude writers inside the block, or yield False if there is one.
+
+        The writer itself must not call this.
+        """
         try:
             yield self._lock(fcntl.LOCK_SH)
         finally:
@@ -97,6 +111,6 @@ def memory_budget(setting_mib: int, descriptors: Iterable[int] = ()) -> int:
 def describe_shortage(node: str, needed: int, budget: int) -> str:
     """Return the explanation for a node whose snapshots exceed its :func:`memory_budget`."""
     return (
-        f"snapshots need {needed >> 20} MiB of memory on node {node}, but only {budget >> 20} MiB are available "
-        "(see --snapshot-memory)"
+        f"snapshots need {needed >> 20} MiB of memory on node {node}, but only {budget >> 20} MiB "
+        "are available (see --snapshot-memory)"
     )

@@ -27,7 +27,9 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
     """
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
-    return peer_connection.connect(peer, hello, context.secret, cancelled=bool, made=id, tls=MutualTls.of(context))
+    return peer_connection.connect(
+        peer, hello, context.secret, cancelled=bool, made=id, tls=MutualTls.of(context)
+    )
 
 
 def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryview]) -> None:
@@ -54,7 +56,10 @@ def list_parts(connection: socket.socket) -> dict[str, Part]:
 
 
 def call(context: RunContext, node: str, address: str, request: bytes) -> bytes:
-    """Send a request to the agent of ``node``, and return its reply. Raises the errors of :func:`connect`."""
+    """Send a request to the agent of ``node``, and return its reply.
+
+    Raises the errors of :func:`connect`.
+    """
     with connect(context, node, address) as connection:
         peer_connection.send(connection, {"call": request})
         return bytes(peer_connection.receive(connection)["reply"])
@@ -67,7 +72,9 @@ def serve(
     reply: Callable[[bytes], bytes],
     parts: Callable[[], dict[str, Part]],
 ) -> None:
-    """Serve requests to store and read snapshot files. Raises an exception when the connection closes.
+    """Serve requests to store and read snapshot files.
+
+    Raises an exception when the connection closes.
 
     Args:
         connection: An authenticated connection.

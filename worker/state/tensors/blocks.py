@@ -23,7 +23,11 @@ class Block(NamedTuple):
     @classmethod
     def of(cls, stored: StoredTensor) -> Block:
         """Return the block that a stored tensor or shard holds."""
-        return cls(stored.global_offset, stored.shape) if stored.sharded_like else cls.whole(stored.shape)
+        return (
+            cls(stored.global_offset, stored.shape)
+            if stored.sharded_like
+            else cls.whole(stored.shape)
+        )
 
     @property
     def numel(self) -> int:
@@ -34,7 +38,9 @@ class Block(NamedTuple):
         """Return the elements that are in both blocks. The result may be empty."""
         starts = tuple(map(max, self.offset, other.offset))
         ends = map(min, self._ends(), other._ends())
-        return Block(starts, tuple(max(0, end - start) for start, end in zip(starts, ends, strict=True)))
+        return Block(
+            starts, tuple(max(0, end - start) for start, end in zip(starts, ends, strict=True))
+        )
 
     def within(self, outer: Block) -> tuple[slice, ...]:
         """Return the index that selects this block from a tensor that holds ``outer``."""
@@ -74,6 +80,9 @@ def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> 
             length = -(-cell.shape[dim] // count)
             rows = cell.intersect(wanted).within(cell)[dim]
             chunks = range(rows.start // length, -(-rows.stop // length))
-            smaller += [(number * count + chunk, cell.narrow(dim, chunk * length, length)) for chunk in chunks]
+            smaller += [
+                (number * count + chunk, cell.narrow(dim, chunk * length, length))
+                for chunk in chunks
+            ]
         cells = smaller
     return [grid.ranks[number] for number, _ in cells]

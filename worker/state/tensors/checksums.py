@@ -1,13 +1,14 @@
 """Computes a 64-bit checksum of each tensor, on the device that holds it.
 
-Snapshots omit a tensor if its checksum shows that it is a duplicate or unchanged, so the checksums must also detect
-regular changes, such as a negation or a permutation. CPU tensors are hashed with XXH3. On an accelerator, each row of
-32-bit words is multiplied by fixed random 64-bit keys and summed, which is the multilinear hash of Lemire and Kaser,
-"Strongly universal string hashing is fast" (2014). Only these row sums, which have 0.05% of the size of the data, reach
-the host. Ring mode hashes them into its digests, and restart mode combines them into one value for each tensor.
+Snapshots omit a tensor if its checksum shows that it is a duplicate or unchanged, so the checksums
+must also detect regular changes, such as a negation or a permutation. CPU tensors are hashed with
+XXH3. On an accelerator, each row of 32-bit words is multiplied by fixed random 64-bit keys and
+summed, which is the multilinear hash of Lemire and Kaser, "Strongly universal string hashing is
+fast" (2014). Only these row sums, which have 0.05% of the size of the data, reach the host. Ring
+mode hashes them into its digests, and restart mode combines them into one value for each tensor.
 
-Only integer arithmetic is used, so every device computes the same sums. The CPU therefore verifies saved tensors, and
-takes over if an accelerator has no free memory.
+Only integer arithmetic is used, so every device computes the same sums. The CPU therefore verifies
+saved tensors, and takes over if an accelerator has no free memory.
 """
 
 from __future__ import annotations
@@ -28,19 +29,24 @@ from . import tensor_bytes
 
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
-# Each kernel reads one block, and needs three times its size in temporary memory. Large states have larger blocks,
-# because the kernel launches would otherwise take longer than the kernels.
+# Each kernel reads one block, and needs three times its size in temporary memory. Large states have
+# larger blocks, because the kernel launches would otherwise take longer than the kernels.
 _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
-_MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)  # Of SplitMix64.
+# Of SplitMix64.
+_MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the checksum of each tensor's bytes. Each accelerator is synchronized once."""
-    on_devices = iter(device_checksums([tensor for tensor in tensors if uses_device_checksum(tensor)]))
+    on_devices = iter(
+        device_checksums([tensor for tensor in tensors if uses_device_checksum(tensor)])
+    )
     return [
-        next(on_devices) if uses_device_checksum(tensor) else xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
+        next(on_devices)
+        if uses_device_checksum(tensor)
+        else xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
         for tensor in tensors
     ]
 
@@ -84,31 +90,43 @@ class RunningChecksum:
         """Return the checksum of all pieces."""
         if self._hasher is not None:
             return self._hasher.intdigest()
-        return _combine(torch.from_numpy(np.concatenate([*self._sums, _sum_on_host(self._incomplete_row)])))
+        return _combine(
+            torch.from_numpy(np.concatenate([*self._sums, _sum_on_host(self._incomplete_row)]))
+        )
 
 
 def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> list[torch.Tensor]:
-    """Return the :func:`row_sums` of each tensor on the host. They are valid after ``downloads.wait()``."""
+    """Return the :func:`row_sums` of each tensor on the host.
+
+    They are valid after ``downloads.wait()``.
+    """
     by_device = collections.defaultdict(list)
     for tensor in tensors:
         by_device[tensor.device].append(tensor)
     sums = {
-        device: iter(downloads.start(row_sums(*group)).split([_count_rows(tensor) for tensor in group]))
+        device: iter(
+            downloads.start(row_sums(*group)).split([_count_rows(tensor) for tensor in group])
+        )
         for device, group in by_device.items()
     }
     return [next(sums[tensor.device]) for tensor in tensors]
 
 
 def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Tensor:
-    """Return an ``int64`` hash of each 16 KiB of some tensors that are on one device. Each tensor starts a new row.
+    """Return an ``int64`` hash of each 16 KiB of some tensors that are on one device.
 
-    The result is on that device and needs no synchronization, unless the device is out of memory. A caller that hashes
-    a state in several calls passes its size as ``total_bytes``, which affects only the size of the blocks.
+    Each tensor starts a new row.
+
+    The result is on that device and needs no synchronization, unless the device is out of memory. A
+    caller that hashes a state in several calls passes its size as ``total_bytes``, which affects
+    only the size of the blocks.
     """
     if not tensors[0].is_cpu:
         with suppress(torch.OutOfMemoryError):
             return _sum_on_device(tensors, total_bytes or sum(tensor.nbytes for tensor in tensors))
-    return torch.from_numpy(np.concatenate([_sum_on_host(tensor_bytes.raw(tensor)) for tensor in tensors]))
+    return torch.from_numpy(
+        np.concatenate([_sum_on_host(tensor_bytes.raw(tensor)) for tensor in tensors])
+    )
 
 
 def _count_rows(tensor: torch.Tensor) -> int:
@@ -120,12 +138,16 @@ def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
     whole, rest = np.split(data, [len(data) - len(data) % _ROW_BYTES])
     parts = whole, np.concatenate([rest, np.zeros(-len(rest) % _ROW_BYTES, np.uint8)])
     keys = _keys(HOST).numpy()
-    return np.concatenate([np.einsum("ij,j->i", part.view(np.int32).reshape(-1, _ROW_WORDS), keys) for part in parts])
+    return np.concatenate(
+        [np.einsum("ij,j->i", part.view(np.int32).reshape(-1, _ROW_WORDS), keys) for part in parts]
+    )
 
 
 def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:
     device = tensors[0].device
-    block_rows = min(max(total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
+    block_rows = min(
+        max(total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS
+    )
     keys = _keys(device)
     sums = [
         torch.cat(pieces).view(torch.int32).view(-1, _ROW_WORDS).mul(keys).sum(1)
@@ -134,7 +156,9 @@ def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.T
     return torch.cat(sums) if sums else keys.new_empty(0)
 
 
-def _blocks(tensors: Iterable[torch.Tensor], size: int, device: torch.device) -> Iterator[list[torch.Tensor]]:
+def _blocks(
+    tensors: Iterable[torch.Tensor], size: int, device: torch.device
+) -> Iterator[list[torch.Tensor]]:
     """Pad each tensor to whole rows, and yield the pieces of each ``size`` bytes of their concatenation."""
     padding = torch.zeros(_ROW_BYTES, dtype=torch.uint8, device=device)
     pieces = []
@@ -158,7 +182,10 @@ def _blocks(tensors: Iterable[torch.Tensor], size: int, device: torch.device) ->
 
 def _combine(sums: torch.Tensor) -> int:
     """Mix the row sums of a tensor with their positions, and add them up."""
-    mixed = sums.numpy().view(np.uint64) + np.arange(1, len(sums) + 1, dtype=np.uint64) * _MULTIPLIERS[0]
+    mixed = (
+        sums.numpy().view(np.uint64)
+        + np.arange(1, len(sums) + 1, dtype=np.uint64) * _MULTIPLIERS[0]
+    )
     for multiplier in _MULTIPLIERS[1:]:
         mixed = (mixed ^ (mixed >> 32)) * multiplier
     return int(mixed.sum())

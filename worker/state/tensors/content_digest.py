@@ -1,7 +1,8 @@
 """Computes digests of samples and batches. Equal content has the same digest in every process.
 
-Tensors, arrays and images are hashed by type, shape and bytes; numbers, strings and containers by value; and other
-objects by their attributes. The result does not depend on addresses, on `hash()` or on the iteration order of a set.
+Tensors, arrays and images are hashed by type, shape and bytes; numbers, strings and containers by
+value; and other objects by their attributes. The result does not depend on addresses, on `hash()`
+or on the iteration order of a set.
 """
 
 from __future__ import annotations
@@ -15,7 +16,19 @@ import numpy as np
 import torch
 import xxhash
 
-_PLAIN = (type(None), bool, int, float, complex, str, range, slice, enum.Enum, torch.dtype, torch.device)
+_PLAIN = (
+    type(None),
+    bool,
+    int,
+    float,
+    complex,
+    str,
+    range,
+    slice,
+    enum.Enum,
+    torch.dtype,
+    torch.device,
+)
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64, torch.uint8})
 _MAX_DEPTH = 12
 """Maximum nesting depth. A more deeply nested value is assumed to contain a reference cycle."""
@@ -39,7 +52,8 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     if depth > _MAX_DEPTH:
         raise OpaqueValueError("the value is nested too deeply")
     match value:
-        case _ if type(value) in (tuple, list):  # Most samples are of these types, and the checks below are slow.
+        # Most samples are of these types, and the checks below are slow.
+        case _ if type(value) in (tuple, list):
             _sequence(hasher, value, depth + 1)
         case torch.Tensor():
             _tensor(hasher, value)
@@ -47,7 +61,8 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
             _header(hasher, "array", value.dtype, value.shape)
             hasher.update(np.ascontiguousarray(value).tobytes())
         case _ if isinstance(value, _PLAIN):
-            _header(hasher, type(value).__name__, repr(value))  # repr() is exact, including for floats.
+            # repr() is exact, including for floats.
+            _header(hasher, type(value).__name__, repr(value))
         case bytes() | bytearray():
             _header(hasher, "bytes", len(value))
             hasher.update(value)
@@ -85,8 +100,13 @@ def _header(hasher: xxhash.xxh3_64, *items_to_hash: object) -> None:
 
 
 def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
-    if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES and tensor.layout is torch.strided:
-        # The result is the same as below, where the calls into torch take longer than hashing a typical sample.
+    if (
+        type(tensor) is torch.Tensor
+        and tensor.dtype in _NUMPY_DTYPES
+        and tensor.layout is torch.strided
+    ):
+        # The result is the same as below, where the calls into torch take longer than hashing a
+        # typical sample.
         array = tensor.numpy(force=True)
         _header(hasher, "tensor", tensor.dtype, array.shape)
         hasher.update(np.ascontiguousarray(array).data)

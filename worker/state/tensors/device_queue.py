@@ -15,8 +15,9 @@ from reknit.worker.process.streams import current_stream
 class DeviceQueue:
     """The steps whose kernels may still be queued on a rank's accelerator.
 
-    A step is complete when its kernels have run and no collective has failed. Without an accelerator, it is complete
-    when it is added. The methods that complete steps raise ``DistBackendError`` after a failed collective.
+    A step is complete when its kernels have run and no collective has failed. Without an
+    accelerator, it is complete when it is added. The methods that complete steps raise
+    ``DistBackendError`` after a failed collective.
 
     Args:
         on_completed: Called with the number of each step that is found to be complete, in order.
@@ -32,7 +33,10 @@ class DeviceQueue:
         return len(self._events)
 
     def use(self, device: torch.device | None) -> None:
-        """Follow the rank's accelerator, unless the script has only queried it. An event would create a context."""
+        """Follow the rank's accelerator, unless the script has only queried it.
+
+        An event would create a context.
+        """
         if device is None or device == self.device:
             return
         if device.type != "cuda" or torch_internals.reserved_memory(torch.cuda, device.index) != 0:
@@ -72,7 +76,8 @@ class DeviceQueue:
     def wait_for_current_stream(self) -> None:
         """Complete all steps, and wait for the work that a copy on the current stream would follow.
 
-        Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of another rank.
+        Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of
+        another rank.
         """
         if self.device is not None:
             self.wait()

@@ -17,7 +17,8 @@ from .blocks import Block
 
 def is_dtensor(tensor: object) -> bool:
     """Return whether an object is a DTensor, without importing that package."""
-    if type(tensor) in (torch.Tensor, torch.nn.Parameter):  # This is much faster, and runs for each saved tensor.
+    # This is much faster, and runs for each saved tensor.
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
         return False
     return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
@@ -30,7 +31,8 @@ def local(tensor: Any) -> torch.Tensor:
 
 def shard_offset(tensor: Any) -> tuple[int, ...]:
     """Return the position of this rank's shard within a DTensor."""
-    (chunk,) = tensor.__create_chunk_list__()  # The protocol that torch.distributed.checkpoint uses.
+    # The protocol that torch.distributed.checkpoint uses.
+    (chunk,) = tensor.__create_chunk_list__()
     return tuple(chunk.offsets)
 
 
@@ -39,7 +41,8 @@ def shard_grid(tensor: Any) -> ShardGrid:
     mesh = tensor.device_mesh
     placements = tensor.placements
     sharded = [axis for axis, placement in enumerate(placements) if hasattr(placement, "dim")]
-    # FSDP divides the shards of tensor parallelism further, and uses another type of placement for that.
+    # FSDP divides the shards of tensor parallelism further, and uses another type of placement for
+    # that.
     sharded.sort(key=lambda axis: type(placements[axis]) is not torch.distributed.tensor.Shard)
     replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
     coordinate = mesh.get_coordinate() or [0] * mesh.ndim
@@ -51,18 +54,26 @@ def shard_grid(tensor: Any) -> ShardGrid:
 def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
     """Return a saved DTensor on the meta device, with the mesh and the placements of ``template``.
 
-    The factory functions of DTensor would allocate on the mesh's device, even for a tensor that belongs on the CPU.
+    The factory functions of DTensor would allocate on the mesh's device, even for a tensor that
+    belongs on the CPU.
     """
     if template is None:
-        raise StateError(f"{entry.sharded_like} was sharded in the saved state, but is not sharded now")
+        raise StateError(
+            f"{entry.sharded_like} was sharded in the saved state, but is not sharded now"
+        )
     whole = torch.empty(entry.global_shape, dtype=parse_dtype(entry.dtype), device="meta")
 
     def wrap(shard: torch.Tensor) -> Any:
         return torch.distributed.tensor.DTensor.from_local(
-            shard, template.device_mesh, template.placements, shape=whole.shape, stride=whole.stride()
+            shard,
+            template.device_mesh,
+            template.placements,
+            shape=whole.shape,
+            stride=whole.stride(),
         )
 
-    (chunk,) = wrap(whole).__create_chunk_list__()  # It depends only on the global shape and on the placements.
+    # It depends only on the global shape and on the placements.
+    (chunk,) = wrap(whole).__create_chunk_list__()
     tensor: torch.Tensor = wrap(whole.new_empty(chunk.sizes))
     return tensor
 
@@ -78,9 +89,13 @@ def own_block(tensor: Any) -> Block:
     return Block(shard_offset(tensor), shape) if is_dtensor(tensor) else Block.whole(shape)
 
 
-def copy_overlap(target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block) -> None:
+def copy_overlap(
+    target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block
+) -> None:
     """Copy the elements that two plain tensors have in common, given the block that each of them holds."""
     if target_block == source_block:
         tensor_bytes.upload(target.detach(), source)
     elif (common := target_block.intersect(source_block)).numel:
-        tensor_bytes.upload(target.detach()[common.within(target_block)], source[common.within(source_block)])
+        tensor_bytes.upload(
+            target.detach()[common.within(target_block)], source[common.within(source_block)]
+        )

@@ -1,7 +1,7 @@
 """The table of the DTensor shards that one rank has saved. This module is pure.
 
-After a resize, a rank needs shards of several saved ranks. It reads their tables instead of their descriptions, which
-are much larger and include all values that are not tensors.
+After a resize, a rank needs shards of several saved ranks. It reads their tables instead of their
+descriptions, which are much larger and include all values that are not tensors.
 """
 
 from __future__ import annotations

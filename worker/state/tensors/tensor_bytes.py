@@ -14,7 +14,8 @@ _UPLOAD_BYTES = 1024 * 1024
 def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
     """Return a nonempty range of a tensor's bytes as a one-dimensional ``uint8`` tensor on the same device.
 
-    The result is a view if possible. Otherwise, the memory that it needs is proportional to the size of the range.
+    The result is a view if possible. Otherwise, the memory that it needs is proportional to the
+    size of the range.
     """
     if stop - start == tensor.nbytes:
         return _flatten(tensor)
@@ -28,32 +29,46 @@ def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
         return _flatten(rows)[start:stop]
     if len(rows) == 1:
         return on_device(rows[0], start, stop)
-    return torch.cat([on_device(rows[0], start, row_bytes), on_device(rows[1], 0, stop - row_bytes)])
+    return torch.cat(
+        [on_device(rows[0], start, row_bytes), on_device(rows[1], 0, stop - row_bytes)]
+    )
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor on the CPU. Unlike ``Tensor.cpu()``, this never makes a contiguous copy on the device first."""
+    """Return a tensor on the CPU.
+
+    Unlike ``Tensor.cpu()``, this never makes a contiguous copy on the device first.
+    """
     plain = tensor.detach()
     if plain.is_cpu or plain.is_contiguous():
         return plain.cpu()
-    span = 1 + sum((size - 1) * stride for size, stride in zip(plain.shape, plain.stride(), strict=True))
+    span = 1 + sum(
+        (size - 1) * stride for size, stride in zip(plain.shape, plain.stride(), strict=True)
+    )
     return plain.as_strided((span,), (1,)).cpu().as_strided(plain.shape, plain.stride())
 
 
 def upload(target: torch.Tensor, source: torch.Tensor) -> None:
-    """Copy a CPU tensor. Unlike ``copy_()``, this needs no whole temporary copy if the target is not contiguous."""
+    """Copy a CPU tensor.
+
+    Unlike ``copy_()``, this needs no whole temporary copy if the target is not contiguous.
+    """
     if target.is_cpu or target.is_contiguous() or target.nbytes <= _UPLOAD_BYTES:
         target.copy_(source)
         return
     longest = target.shape.index(max(target.shape))
-    for target_half, source_half in zip(target.chunk(2, longest), source.chunk(2, longest), strict=True):
+    for target_half, source_half in zip(
+        target.chunk(2, longest), source.chunk(2, longest), strict=True
+    ):
         upload(target_half, source_half)
 
 
 def _flatten(tensor: torch.Tensor) -> torch.Tensor:
     # A tensor with one element can have any stride, which a view with another dtype would reject.
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
-    return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+    return (
+        flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
+    ).view(torch.uint8)
 
 
 def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
@@ -61,6 +76,12 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     plain = to_host(tensor).resolve_conj().resolve_neg().contiguous()
     if plain.numel() == 0:
         return np.empty(0, np.uint8)
-    # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by resizing it.
-    interface = {"version": 3, "data": (plain.data_ptr(), False), "shape": (plain.nbytes,), "typestr": "|u1"}
+    # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by
+    # resizing it.
+    interface = {
+        "version": 3,
+        "data": (plain.data_ptr(), False),
+        "shape": (plain.nbytes,),
+        "typestr": "|u1",
+    }
     return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))

@@ -23,9 +23,14 @@ from reknit.worker.state.snapshots.parts import StepDigests
 from .verdict import Trace
 
 MAX_STEPS = 8
-"""The number of steps in a complete record. A difference in the weights persists, so a few steps suffice."""
+"""The number of steps in a complete record.
+
+A difference in the weights persists, so a few steps suffice.
+"""
 _Record = dict[int, list[bytes]]
-"""For each step, the encoded `StepDigests` of each rank, or an encoded None if the rank has not recorded it."""
+"""For each step, the encoded `StepDigests` of each rank, or an encoded None if the rank has not
+recorded it.
+"""
 _log = log.get("state")
 
 
@@ -35,14 +40,18 @@ class CheckpointRecord:
     Args:
         group: The ranks.
         path: The directory of the checkpoint.
-        wait_for_commit: Blocks until the checkpoint has ended, and returns whether this process has committed it.
+        wait_for_commit: Blocks until the checkpoint has ended, and returns whether this process has
+            committed it.
     """
 
-    def __init__(self, group: Group, path: StoragePath, wait_for_commit: Callable[[], bool]) -> None:
+    def __init__(
+        self, group: Group, path: StoragePath, wait_for_commit: Callable[[], bool]
+    ) -> None:
         self._group = group
         self._path = path
         self._wait_for_commit = wait_for_commit
-        self._latest: _Record = {}  # It is replaced and never modified. Only rank 0 has the digests.
+        # It is replaced and never modified. Only rank 0 has the digests.
+        self._latest: _Record = {}
         self._written: _Record = {}
         self._write_lock = threading.Lock()
 
@@ -61,7 +70,9 @@ class CheckpointRecord:
         """Remove the later steps, whose results are suspect, and wait briefly for the storage."""
         if max(self._latest, default=step) <= step:
             return
-        self._latest = {recorded: digests for recorded, digests in self._latest.items() if recorded <= step}
+        self._latest = {
+            recorded: digests for recorded, digests in self._latest.items() if recorded <= step
+        }
         if self._group.rank == 0:
             with suppress(OSError, ReknitError):
                 call_within(self._write, self._path)
@@ -69,7 +80,9 @@ class CheckpointRecord:
     def copy_from(self, traces: Sequence[Trace]) -> Future[None]:
         """Start to write the result of :func:`gather_traces`."""
         steps = sorted({step for trace in traces for step in trace})
-        self._latest = {step: [msgpack_codec.encode(trace.get(step)) for trace in traces] for step in steps}
+        self._latest = {
+            step: [msgpack_codec.encode(trace.get(step)) for trace in traces] for step in steps
+        }
         return in_background(self._write)
 
     def _write(self) -> None:
@@ -82,20 +95,30 @@ class CheckpointRecord:
             try:
                 write_step_record(self._path, msgpack_codec.encode(latest))
             except (OSError, ReknitError) as error:
-                _log.debug("failed to write a step record", checkpoint=self._path.name, error=str(error))
+                _log.debug(
+                    "failed to write a step record", checkpoint=self._path.name, error=str(error)
+                )
             self._written = latest
 
 
 def gather_traces(group: Group, ours: Mapping[int, Trace], world_size: int) -> list[Trace]:
-    """Collect the first steps of each rank's trace from the savers. They are empty except on the first saver."""
+    """Collect the first steps of each rank's trace from the savers.
+
+    They are empty except on the first saver.
+    """
     traces: dict[int, Trace] = {}
-    for data in group.gather({rank: dict(sorted(trace.items())[:MAX_STEPS]) for rank, trace in ours.items()}):
+    for data in group.gather(
+        {rank: dict(sorted(trace.items())[:MAX_STEPS]) for rank, trace in ours.items()}
+    ):
         traces.update(msgpack_codec.decode(data, dict[int, dict[int, StepDigests]]))
     return [traces.get(rank, {}) for rank in range(world_size)]
 
 
 def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
-    """Return the steps that this rank has recorded after a checkpoint, if they are available. This is collective."""
+    """Return the steps that this rank has recorded after a checkpoint, if they are available.
+
+    This is collective.
+    """
     traces = _read_traces(context, directory, group.size) if group.rank == 0 else []
     trace: Trace = group.scatter(traces, dict[int, StepDigests])
     return trace

@@ -19,12 +19,19 @@ from .verdict import Condition
 def of_command(job: str) -> dict[str, str]:
     """Return a digest of the script's name and arguments, which may contain secrets."""
     command = [Path(script).name for script in sys.argv[:1]] + sys.argv[1:]
-    return {Condition.ARGUMENTS.value: hash_command(json.dumps(command, default=str).encode(), job.encode())}
+    return {
+        Condition.ARGUMENTS.value: hash_command(
+            json.dumps(command, default=str).encode(), job.encode()
+        )
+    }
 
 
 def of_platform(device: torch.device | None) -> dict[str, str]:
     """Return the properties that select the kernels of a rank that computes on an accelerator, or else on the CPU."""
-    found = {Condition.TORCH.value: str(torch.__version__), Condition.HARDWARE.value: _hardware(device)}
+    found = {
+        Condition.TORCH.value: str(torch.__version__),
+        Condition.HARDWARE.value: _hardware(device),
+    }
     if device is None:
         found[Condition.THREADS.value] = str(torch.get_num_threads())
     return found

@@ -25,7 +25,9 @@ from . import verdict as verification
 from .verdict import Comparison, Condition, Trace
 
 TESTED_STEPS = 24
-"""Steps that a resume test repeats, which include at least two runs of any code that runs every ten steps."""
+"""Steps that a resume test repeats, which include at least two runs of any code that runs every ten
+steps.
+"""
 
 _PREFIXES = {
     "verified": "resume verified",
@@ -39,15 +41,21 @@ _PREFIXES = {
 class ResumeCheck:
     """Compares the steps that the ranks repeat after a restart with the original steps, and publishes the verdict.
 
-    After a failure, only the steps for which digests happen to exist are compared. A *resume test* instead takes a
-    snapshot, records each of the following steps, and restarts the ranks. If the replay differs, it restarts them once
-    more, to find out whether the script is deterministic at all. The agents keep the records between the attempts.
+    After a failure, only the steps for which digests happen to exist are compared. A *resume test*
+    instead takes a snapshot, records each of the following steps, and restarts the ranks. If the
+    replay differs, it restarts them once more, to find out whether the script is deterministic at
+    all. The agents keep the records between the attempts.
 
     The methods :meth:`start`, :meth:`conclude` and :meth:`restart` are collective.
     """
 
     def __init__(
-        self, items: Items, group: Group, agent: socket.socket, attached: agent_channel.Attached, context: RunContext
+        self,
+        items: Items,
+        group: Group,
+        agent: socket.socket,
+        attached: agent_channel.Attached,
+        context: RunContext,
     ) -> None:
         self._items = items
         self._group = group
@@ -69,11 +77,16 @@ class ResumeCheck:
         self._plan = ResumeTestPlan()
         self._is_later_epoch = False
         self._test: agent_channel.ResumeTest | None = None  # The test whose steps are running.
-        self._restarted_for: agent_channel.ResumeTest | None = None  # The test that has caused this attempt.
+        # The test that has caused this attempt.
+        self._restarted_for: agent_channel.ResumeTest | None = None
         self.is_data_order_checked = False
-        """Whether the samples that this rank has skipped are known to be those that it had consumed."""
+        """Whether the samples that this rank has skipped are known to be those that it had
+        consumed.
+        """
         self.accepted_changes: set[Condition] = set()
-        """Further conditions that have changed since the state was saved, with the consent of the user."""
+        """Further conditions that have changed since the state was saved, with the consent of the
+        user.
+        """
         self.caveat: str | None = None
         """A possible effect of this resume that the digests cannot show."""
         self.digest_seconds = 0.0
@@ -117,25 +130,34 @@ class ResumeCheck:
             self._original = {} if saved.resized else original
             last_recorded = int(self._group.maximum([max(self._original, default=saved.step)])[0])
             self._has_record = last_recorded > saved.step
-            # Without a record, the verdict follows the first step, when the loops have run their checks.
+            # Without a record, the verdict follows the first step, when the loops have run their
+            # checks.
             self.last_step = last_recorded if self._has_record else saved.step + 1
         if self._attached.test_resume or self._attached.test_resume_at is not None:
             self._continue_tests()
 
     def _continue_tests(self) -> None:
         attached = self._attached
-        plan = most_advanced(self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None))
+        plan = most_advanced(
+            self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
+        )
         if plan is None:
             plan = ResumeTestPlan.for_run(
-                self._resumed_step, has_default_tests=attached.test_resume, chosen_step=attached.test_resume_at
+                self._resumed_step,
+                has_default_tests=attached.test_resume,
+                chosen_step=attached.test_resume_at,
             )
         test = attached.resume_tests.running
         progress = None if test is None else (test.step, len(test.traces))
         is_agreed = len(set(self._group.all_gather(progress, tuple[int, int] | None))) == 1
         if test is None or not is_agreed or test.step != self._resumed_step or self._is_resized:
-            self._store_plan(plan)  # If a real failure has interrupted a test, the plan still contains that test.
+            # If a real failure has interrupted a test, the plan still contains that test.
+            self._store_plan(plan)
             return
-        traces = [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in test.traces]
+        traces = [
+            {step: StepDigests(*digests) for step, digests in trace.items()}
+            for trace in test.traces
+        ]
         self._plan = plan
         self._test = test
         self._restarted_for = test
@@ -156,7 +178,10 @@ class ResumeCheck:
         return self.last_step is None and self._plan.is_due(step)
 
     def start_test(self, step: int) -> None:
-        """Start to record the steps of a resume test. The ranks have just taken a snapshot after ``step``."""
+        """Start to record the steps of a resume test.
+
+        The ranks have just taken a snapshot after ``step``.
+        """
         self._end_comparison()
         self._test = agent_channel.ResumeTest(step, self._is_later_epoch)
         self.last_step = step + TESTED_STEPS
@@ -175,14 +200,18 @@ class ResumeCheck:
         """Compute and return the digests of the step that has just ended."""
         start_time = time.monotonic()
         digests = step_digests.of_step(self._items, self._batch)
-        self._batch = 0  # A step that fetches no batch must not depend on which earlier steps were recorded.
+        # A step that fetches no batch must not depend on which earlier steps were recorded.
+        self._batch = 0
         self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
             self._replay[step] = digests
         return digests
 
     def report_difference(self, reason: str) -> None:
-        """Add a difference that the digests may not show to the next verdict. Only the first one is published."""
+        """Add a difference that the digests may not show to the next verdict.
+
+        Only the first one is published.
+        """
         if self._reported_difference is None and not self._has_differed:
             self._reported_difference = reason
 
@@ -192,13 +221,16 @@ class ResumeCheck:
             return True
         if self.is_testing or not self._replay:
             return False
-        return verification.is_conclusive(self._compare(), deterministic_kernels=self._has_deterministic_kernels())
+        return verification.is_conclusive(
+            self._compare(), deterministic_kernels=self._has_deterministic_kernels()
+        )
 
     def conclude(self) -> bool:
         """End the comparison, and publish its verdict.
 
         Returns:
-            Whether a resume test needs another replay first. The caller must then call :meth:`restart`.
+            Whether a resume test needs another replay first. The caller must then call
+            :meth:`restart`.
 
         Raises:
             StateError: If the resume differs, and the job must stop for that reason.
@@ -206,9 +238,12 @@ class ResumeCheck:
         test = self._test
         comparisons: list[Comparison] = self._group.all_gather(self._compare(), Comparison)
         is_deterministic = test is not None or self._has_deterministic_kernels()
-        verdict = verification.verdict(comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized)
+        verdict = verification.verdict(
+            comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized
+        )
         if test is not None and all(one.reported_difference is None for one in comparisons):
-            if not self._replay:  # The loop has ended after the snapshot, so the next loop starts the test again.
+            # The loop has ended after the snapshot, so the next loop starts the test again.
+            if not self._replay:
                 self._end_comparison()
                 return False
             if verdict.outcome != "verified" and self._first_replay is None:
@@ -217,7 +252,9 @@ class ResumeCheck:
         self._end_comparison()
         self._reported_difference = None
         self._has_differed = verdict.outcome == "differs"
-        self._publish(verification.with_caveat(verdict, self.caveat), max(one.compared for one in comparisons))
+        self._publish(
+            verification.with_caveat(verdict, self.caveat), max(one.compared for one in comparisons)
+        )
         return False
 
     def restart(self) -> NoReturn:
@@ -225,7 +262,9 @@ class ResumeCheck:
         assert self._test is not None
         traces = [dict(trace) for trace in (self._original, self._replay) if trace]
         test = msgspec.structs.replace(self._test, traces=traces)
-        self._group.report(f"resume test: restarting the ranks to repeat the steps after step {test.step}")
+        self._group.report(
+            f"resume test: restarting the ranks to repeat the steps after step {test.step}"
+        )
         self._group.barrier()
         agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._plan, test))
         while True:
@@ -272,11 +311,14 @@ class ResumeCheck:
             )
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResumeCompared(event))
-        if verdict.outcome == "differs" and (test is not None or self._attached.on_resume_mismatch == "stop"):
+        if verdict.outcome == "differs" and (
+            test is not None or self._attached.on_resume_mismatch == "stop"
+        ):
             self._group.barrier()  # Rank 0 must have sent the event before another rank exits.
             cause = "--on-resume-mismatch stop" if test is None else "a resume test"
             raise StateError(
-                f"the resume after step {self._resumed_step} differs, and {cause} stops the job in that case",
+                f"the resume after step {self._resumed_step} differs, and {cause} stops the job "
+                "in that case",
                 hint="declare the missing state, and check the result with --test-resume",
             )
 
@@ -285,4 +327,8 @@ class ResumeCheck:
             return True
         is_enforced = not torch.is_deterministic_algorithms_warn_only_enabled()
         # If cuDNN selects kernels by timing them, a new process can select other ones.
-        return torch.are_deterministic_algorithms_enabled() and is_enforced and not torch.backends.cudnn.benchmark
+        return (
+            torch.are_deterministic_algorithms_enabled()
+            and is_enforced
+            and not torch.backends.cudnn.benchmark
+        )

@@ -21,7 +21,10 @@ _MAX_NESTING = 8
 
 
 def of_step(items: Items, batch: int) -> StepDigests:
-    """Return the digests of the step that has just ended. ``batch`` is the result of :func:`of_value` for its batch."""
+    """Return the digests of the step that has just ended.
+
+    ``batch`` is the result of :func:`of_value` for its batch.
+    """
     parameters = items.parameters()
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
     gradients = [parameter.grad for parameter in parameters]
@@ -32,7 +35,9 @@ def of_step(items: Items, batch: int) -> StepDigests:
         weights |= NAN_MARK
     return StepDigests(
         batch=batch,
-        learning_rates=of_value([[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]),
+        learning_rates=of_value(
+            [[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]
+        ),
         torch_generators=of_value([generators.cpu, generators.accelerator]),
         numpy_generator=of_value(generators.numpy),
         python_generator=of_value(generators.python),
@@ -42,7 +47,10 @@ def of_step(items: Items, batch: int) -> StepDigests:
 
 
 def of_value(value: object) -> int:
-    """Return a digest of the dense tensors, arrays, numbers and strings in a value. Other objects are ignored."""
+    """Return a digest of the dense tensors, arrays, numbers and strings in a value.
+
+    Other objects are ignored.
+    """
     hasher = xxhash.xxh3_64()
     tensors: list[torch.Tensor] = []
     _update(hasher, tensors, value, 0)
@@ -63,5 +71,7 @@ def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, 
         hasher.update(f"{value!a},".encode())
     elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
         # The order of a dict that was built from a set of strings differs between processes.
-        for element in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
+        for element in (
+            [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value
+        ):
             _update(hasher, tensors, element, depth + 1)

@@ -17,14 +17,18 @@ _DEADLINE = 5.0
 
 
 class PublishQueue:
-    """Publishes a service's events to the event log in order. Failures are logged, and the service may retry."""
+    """Publishes a service's events to the event log in order.
+
+    Failures are logged, and the service may retry.
+    """
 
     def __init__(self, bus: Bus, span: str) -> None:
         self._bus = bus
         self._span = span
         self._log = log.get("service")
         self._queue: asyncio.Queue[tuple[str, Publication, str, str, float]] = asyncio.Queue()
-        self.pending: set[tuple[str, str, str]] = set()  # Job, event type and ID of each queued or in-flight event.
+        # Job, event type and ID of each queued or in-flight event.
+        self.pending: set[tuple[str, str, str]] = set()
 
     @property
     def waiting(self) -> int:
@@ -32,10 +36,12 @@ class PublishQueue:
         return self._queue.qsize()
 
     def enqueue(self, job: str, out: Publication, trace: str, reason: str) -> bool:
-        """Queue an event to be published to the event log. Return False if the same event is already pending.
+        """Queue an event to be published to the event log.
 
-        `trace` is the traceparent of the cause; it is empty if there is none or the event starts a new trace. `reason`
-        is recorded in the span.
+        Return False if the same event is already pending.
+
+        `trace` is the traceparent of the cause; it is empty if there is none or the event starts a
+        new trace. `reason` is recorded in the span.
         """
         key = (job, kind_of(out.event), out.id)
         if key in self.pending:
@@ -60,16 +66,25 @@ class PublishQueue:
             deadline = min(_DEADLINE, until - time.monotonic())
             try:
                 if deadline <= 0.0:
-                    raise ControlPlaneUnreachable("the event could not be published before its deadline")
+                    raise ControlPlaneUnreachable(
+                        "the event could not be published before its deadline"
+                    )
                 await self._publish(job, out, trace, reason, deadline)
             except LogReplaced:
-                self._log.debug("dropped a decision about an event log that is lost", job=job, kind=kind)
+                self._log.debug(
+                    "dropped a decision about an event log that is lost", job=job, kind=kind
+                )
             except StaleWorld as error:
                 self._log.debug(
-                    "compare-and-set conflict: another instance published first", job=job, kind=kind, reason=str(error)
+                    "compare-and-set conflict: another instance published first",
+                    job=job,
+                    kind=kind,
+                    reason=str(error),
                 )
             except Unauthorized as error:
-                self._log.error("not authorized to publish an event", job=job, kind=kind, reason=str(error))
+                self._log.error(
+                    "not authorized to publish an event", job=job, kind=kind, reason=str(error)
+                )
             except ControlPlaneUnreachable as error:
                 self._log.warning(
                     "failed to publish an event; will retry if it is still needed",
@@ -87,22 +102,32 @@ class PublishQueue:
         """Wait until all queued events have been published or dropped."""
         await self._queue.join()
 
-    async def _publish(self, job: str, out: Publication, trace: str, reason: str, deadline: float) -> None:
+    async def _publish(
+        self, job: str, out: Publication, trace: str, reason: str, deadline: float
+    ) -> None:
         started_ns = time.time_ns()
         root = None if trace or out.opens is None else _root(job, out.opens, started_ns)
         parent = root.trace if root else trace
         try:
             await self._bus.publish(
-                job, out.event, id=out.id, expect_last=out.expect_last, trace=parent, deadline=deadline
+                job,
+                out.event,
+                id=out.id,
+                expect_last=out.expect_last,
+                trace=parent,
+                deadline=deadline,
             )
         except ControlPlaneUnreachable:
             if root:
-                root.send()  # The event may have been stored anyway, in which case others continue the trace.
+                # The event may have been stored anyway, in which case others continue the trace.
+                root.send()
             raise
         if root:
             root.send()
         about = {"job": job, "kind": kind_of(out.event), "id": out.id, "reason": reason}
-        telemetry.add(parent, self._span, started_ns, time.time_ns(), error=out.error, attributes=about)
+        telemetry.add(
+            parent, self._span, started_ns, time.time_ns(), error=out.error, attributes=about
+        )
 
 
 def _root(job: str, start: TraceStart, now: int) -> telemetry.Root:

@@ -40,11 +40,12 @@ class ReducerInput:
     trace: str = ""  # Traceparent of the event, if any.
     id: str = ""  # ID of the event; empty for inputs that are not in the event log.
     source: str = ""  # Publisher of the event; empty for inputs that are not in the event log.
-    # The publisher's timestamp in seconds since the epoch, for display only; 0 for inputs that are not in the event
-    # log.
+    # The publisher's timestamp in seconds since the epoch, for display only; 0 for inputs that are
+    # not in the event log.
     wall: float = 0.0
-    # Seconds since the epoch on the broker's clock. For an event, this is the time at which it was stored, which is the
-    # same for all readers. For other inputs, it is an estimate of the broker's current time.
+    # Seconds since the epoch on the broker's clock. For an event, this is the time at which it was
+    # stored, which is the same for all readers. For other inputs, it is an estimate of the broker's
+    # current time.
     at: float = 0.0
 
 
@@ -54,7 +55,8 @@ class TraceStart:
 
     name: str  # Name of the root span, such as `worker.died`.
     error: str = ""  # Error message of the root span, if any.
-    since: float = 0.0  # Start of the trace in seconds since the epoch; 0 means the time of publication.
+    # Start of the trace in seconds since the epoch; 0 means the time of publication.
+    since: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,17 +64,22 @@ class Publication:
     """An event to publish to the event log, with its deduplication ID and publishing options."""
 
     event: Event
-    id: str  # Deduplication ID. The broker stores only one event per ID, even across service instances.
-    # For compare-and-set: the expected sequence of the job's latest event of this type, or 0 if there is none.
+    # Deduplication ID. The broker stores only one event per ID, even across service instances.
+    id: str
+    # For compare-and-set: the expected sequence of the job's latest event of this type, or 0 if
+    # there is none.
     expect_last: int | None = None
     trace: str = ""  # Traceparent of the cause. Defaults to the trace of the input.
-    opens: TraceStart | None = None  # A new trace to start instead of the input's trace, if `trace` is empty.
+    # A new trace to start instead of the input's trace, if `trace` is empty.
+    opens: TraceStart | None = None
     error: str = ""  # If the event reports a failure, the error message for its span.
-    # Seconds after which the event is dropped, because its evidence may be outdated. None means no limit.
+    # Seconds after which the event is dropped, because its evidence may be outdated. None means no
+    # limit.
     within: float | None = None
 
 
-RETRY_AFTER = 2.0  # Seconds after which a publication that has not appeared in the event log is requested again.
+# Seconds after which a publication that has not appeared in the event log is requested again.
+RETRY_AFTER = 2.0
 
 
 def not_yet_requested(
@@ -80,7 +87,8 @@ def not_yet_requested(
 ) -> tuple[tuple[Publication, ...], dict[str, float]]:
     """Filter out the events that were already queued for publishing in the last `RETRY_AFTER` seconds.
 
-    Returns the remaining events, and the updated mapping from message IDs to the times at which they were queued.
+    Returns the remaining events, and the updated mapping from message IDs to the times at which
+    they were queued.
     """
     recent = {id_: at for id_, at in requested.items() if now - at < RETRY_AFTER}
     new = tuple(out for out in publications if out.id not in recent)
@@ -94,7 +102,8 @@ class Decision(Generic[S]):
     state: S  # The new state.
     out: tuple[Publication, ...] = ()  # The events to publish.
     reason: str = ""  # An explanation for the service's log.
-    # Service-specific actions (frozen, hashable dataclasses), which `Service.act` performs in order.
+    # Service-specific actions (frozen, hashable dataclasses), which `Service.act` performs in
+    # order.
     do: tuple[Any, ...] = ()
     # Seconds until an extra tick for this job; None if the regular ticks suffice.
     wake: float | None = None

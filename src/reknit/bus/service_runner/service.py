@@ -2,13 +2,14 @@
 
 Start a service with `run_process("shards", run_service(Service(name="shards", ...)))`.
 
-The events that a service publishes affect its state only when they are read back from the event log. Replaying the log
-therefore restores the state, and a service that was killed before publishing an event repeats the decision after a
-restart. Several instances can run concurrently, because events are deduplicated by ID and conflicts are resolved with
-compare-and-set.
+The events that a service publishes affect its state only when they are read back from the event
+log. Replaying the log therefore restores the state, and a service that was killed before publishing
+an event repeats the decision after a restart. Several instances can run concurrently, because
+events are deduplicated by ID and conflicts are resolved with compare-and-set.
 
-While the log is replayed at startup (`ReducerInput.live` is False), the reducer's outputs are discarded. They have
-either been published already or are produced again on the first timer tick. Duplicates of a pending output are ignored.
+While the log is replayed at startup (`ReducerInput.live` is False), the reducer's outputs are
+discarded. They have either been published already or are produced again on the first timer tick.
+Duplicates of a pending output are ignored.
 """
 
 from __future__ import annotations
@@ -58,10 +59,13 @@ __all__ = [
 
 PING = "ping"
 JOB = "REKNIT_TRACE_JOB"
-"""Name of the environment variable that holds the job name for tracing, if a service serves only one job."""
+"""Name of the environment variable that holds the job name for tracing, if a service serves only
+one job.
+"""
 _CONNECT_TIMEOUT = 60.0
 _GC_THRESHOLDS = (20_000, 20, 50)
-"""Garbage collector thresholds for service processes, raised because their state has no reference cycles.
+"""Garbage collector thresholds for service processes, raised because their state has no reference
+cycles.
 
 In a large job, the defaults cause frequent full collections, each of which pauses the service.
 """
@@ -69,7 +73,8 @@ _SHUTDOWN_TIMEOUT = 2.0  # Seconds to finish pending publications and actions at
 _MEASURE_EVERY = 30.0  # Seconds between two measurements of the broker's clock offset.
 _HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
 _TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
-_EARLY_TICK = 0.75  # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
+# The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
+_EARLY_TICK = 0.75
 _FAILING = 60.0  # Seconds for which a reducer error appears in the service's health status.
 _REASON = 200  # Maximum length of the health status message.
 
@@ -97,28 +102,35 @@ class Service(Generic[S]):
     initial: Callable[[str], S]  # Creates the initial state for a job name.
     # The reducer. If it raises an exception, the error is logged and the state is left unchanged.
     decide: Callable[[S, ReducerInput], Decision[S]]
-    areas: tuple[str, ...] | None = None  # The events that the reducer needs, which must include the area `job`.
-    # A service starts from an abridged log. If this is set, the whole log is then replayed in the background. The
-    # function receives a job's current state, at first with None, and later with the state after that replay.
+    # The events that the reducer needs, which must include the area `job`.
+    areas: tuple[str, ...] | None = None
+    # A service starts from an abridged log. If this is set, the whole log is then replayed in the
+    # background. The function receives a job's current state, at first with None, and later with
+    # the state after that replay.
     with_history: Callable[[S, S | None], S] | None = None
     tick: float = 0.125  # Seconds between ticks. The default is half the heartbeat interval.
-    # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick` replaces `tick`.
+    # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick`
+    # replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
-    quiet_tick: float = math.inf  # If this is infinite, quiet jobs need neither ticks nor heartbeats.
+    # If this is infinite, quiet jobs need neither ticks nor heartbeats.
+    quiet_tick: float = math.inf
     heartbeats: bool = False  # Whether to subscribe to heartbeats.
-    disconnects: bool = False  # Whether to subscribe to disconnect advisories, if the broker provides them.
-    # Performs one action from `Decision.do`. If it raises, the error is logged and the reducer may request it again.
+    # Whether to subscribe to disconnect advisories, if the broker provides them.
+    disconnects: bool = False
+    # Performs one action from `Decision.do`. If it raises, the error is logged and the reducer may
+    # request it again.
     act: Callable[[Bus, str, Any], Awaitable[None]] | None = None
     span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
-    # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is connected.
+    # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is
+    # connected.
     beside: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
 
 
 async def run_service(service: Service[S]) -> None:
     """Connect to the broker in `REKNIT_ENDPOINT`, and run a service until SIGTERM or SIGINT.
 
-    The service replies to `ping` requests with a JSON object that has the keys service, pid, ready, loading_history,
-    seq, jobs and errors.
+    The service replies to `ping` requests with a JSON object that has the keys service, pid, ready,
+    loading_history, seq, jobs and errors.
     """
     name = service.name
     log.setup(name)
@@ -135,7 +147,9 @@ async def run_service(service: Service[S]) -> None:
     runner = Runner(service, bus)
     bus.micro.announce(name, service.about, lambda: runner.health, runner.about)
     try:
-        async with service.beside(bus, runner) if service.beside is not None else contextlib.nullcontext():
+        async with (
+            service.beside(bus, runner) if service.beside is not None else contextlib.nullcontext()
+        ):
             await runner.run(ended)
     finally:
         await bus.close()
@@ -143,7 +157,10 @@ async def run_service(service: Service[S]) -> None:
 
 
 def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
-    """Run a service as the main coroutine. On a `ReknitError`, print one line to stderr and exit with its code."""
+    """Run a service as the main coroutine.
+
+    On a `ReknitError`, print one line to stderr and exit with its code.
+    """
     try:
         with log.non_blocking():
             asyncio.run(service)
@@ -169,7 +186,10 @@ def to_reducer_input(received: Received, now: float, *, live: bool) -> ReducerIn
 
 
 class Runner(Generic[S]):
-    """Runs a control plane service on an existing broker connection. Most callers should use `run_service` instead."""
+    """Runs a control plane service on an existing broker connection.
+
+    Most callers should use `run_service` instead.
+    """
 
     def __init__(self, service: Service[S], bus: Bus) -> None:
         self._service = service
@@ -181,14 +201,16 @@ class Runner(Generic[S]):
         self._seq = 0
         self._record_seq = 0  # The sequence number of the latest record of the sample ledger.
         self._history_task: asyncio.Task[None] | None = None
-        self._during_history: list[Received] | None = None  # The events that arrive while that task runs.
+        # The events that arrive while that task runs.
+        self._during_history: list[Received] | None = None
         self._tasks = Tasks()
         self.about: dict[str, Any] = {}  # Extra fields for the service's reply to a ping.
         self._errors: Counter[str] = Counter()
         self._failed_at = -math.inf
         self._failure = ""
         self._next_tick: asyncio.TimerHandle | None = None
-        self._quiet_since: float | None = None  # The time of the latest tick, if all jobs have been quiet since then.
+        # The time of the latest tick, if all jobs have been quiet since then.
+        self._quiet_since: float | None = None
         self._has_been_busy = asyncio.Event()
 
     @property
@@ -216,7 +238,8 @@ class Runner(Generic[S]):
         await self._bus.serve(self._service.name, PING, self._reply_to_ping)
         async with self._tasks:
             self._tasks.start(self._publications.run())
-            starting, ending = self._tasks.start(self._subscribe()), self._tasks.start(ended.wait())
+            starting = self._tasks.start(self._subscribe())
+            ending = self._tasks.start(ended.wait())
             await asyncio.wait({starting, ending}, return_when=asyncio.FIRST_COMPLETED)
             if starting.done():
                 starting.result()
@@ -231,17 +254,23 @@ class Runner(Generic[S]):
 
     async def _subscribe(self) -> None:
         self._bus.on_new_log.append(self._forget_jobs)
-        subscription = await self._bus.follow(self._on_event, areas=self._service.areas, abridged=True)
+        subscription = await self._bus.follow(
+            self._on_event, areas=self._service.areas, abridged=True
+        )
         if subscription.is_abridged and self._service.with_history is not None:
             self._history_task = self._tasks.start(self._load_history(self._service.with_history))
-        self._bus.on_new_log.append(lambda: self._tasks.start(self._resume_after_replay(subscription)))
+        self._bus.on_new_log.append(
+            lambda: self._tasks.start(self._resume_after_replay(subscription))
+        )
         self._live = True
         if self._service.heartbeats and self._service.quiet_tick < math.inf:
             await self._subscribe_heartbeats()
         elif self._service.heartbeats:
             self._tasks.start(self._subscribe_heartbeats_when_busy())
         if self._service.disconnects and not await self._bus.disconnects(self._on_disconnect):
-            self._log.warning("NATS disconnect advisories are unavailable; failure detection will not use them")
+            self._log.warning(
+                "NATS disconnect advisories are unavailable; failure detection will not use them"
+            )
 
     async def _load_history(self, with_history: Callable[[S, S | None], S]) -> None:
         for job in self._jobs.values():
@@ -251,7 +280,9 @@ class Runner(Generic[S]):
             try:
                 complete = await self._replay_all()
             except ReknitError as error:
-                self._log.warning("failed to read the history of the jobs; will retry", reason=str(error))
+                self._log.warning(
+                    "failed to read the history of the jobs; will retry", reason=str(error)
+                )
                 await asyncio.sleep(_HISTORY_RETRY)
         for name, job in self._jobs.items():
             job.state = with_history(job.state, complete.get(name, job.state))
@@ -265,7 +296,9 @@ class Runner(Generic[S]):
         later: list[Received] = []
 
         def replay(received: Received) -> None:
-            if received.seq <= (last_record if isinstance(received.event, StepsCommitted) else last_event):
+            if received.seq <= (
+                last_record if isinstance(received.event, StepsCommitted) else last_event
+            ):
                 replica._on_event(received)
 
         self._during_history = later
@@ -305,7 +338,9 @@ class Runner(Generic[S]):
         self._tick()
 
     async def _subscribe_heartbeats(self) -> None:
-        await self._bus.subscribe_heartbeats(lambda job, heartbeat: self._dispatch(self._local_input(job, heartbeat)))
+        await self._bus.subscribe_heartbeats(
+            lambda job, heartbeat: self._dispatch(self._local_input(job, heartbeat))
+        )
 
     async def _subscribe_heartbeats_when_busy(self) -> None:
         await self._has_been_busy.wait()
@@ -327,10 +362,16 @@ class Runner(Generic[S]):
         self._dispatch(input_)
         job = self._jobs.get(received.job)
         if job is not None:
-            event, over = received.event, bool(job.ended)
-            if isinstance(event, JobSubmitted) and lifecycle.is_run_start(event, job.run, over=over):
-                job.run, job.ended = event.run, 0.0
-            elif over or (isinstance(event, JobFinished) and lifecycle.is_run_end(event, job.run, over=over)):
+            event = received.event
+            over = bool(job.ended)
+            if isinstance(event, JobSubmitted) and lifecycle.is_run_start(
+                event, job.run, over=over
+            ):
+                job.run = event.run
+                job.ended = 0.0
+            elif over or (
+                isinstance(event, JobFinished) and lifecycle.is_run_end(event, job.run, over=over)
+            ):
                 job.ended = input_.now
 
     def _on_disconnect(self, client_id: int, name: str) -> None:
@@ -343,8 +384,13 @@ class Runner(Generic[S]):
         return ReducerInput(job, what, now, at=now + self._bus.ahead)
 
     def _tick(self) -> None:
-        now, self._quiet_since = time.monotonic(), None
-        active = {name: job for name, job in self._jobs.items() if not job.ended or now - job.ended < _TICKS_AFTER_END}
+        now = time.monotonic()
+        self._quiet_since = None
+        active = {
+            name: job
+            for name, job in self._jobs.items()
+            if not job.ended or now - job.ended < _TICKS_AFTER_END
+        }
         for name in active:
             self._dispatch(self._local_input(name, Tick()))
         if all(self._service.is_quiet(job.state) for job in active.values()):
@@ -361,12 +407,17 @@ class Runner(Generic[S]):
     def _schedule_tick(self, seconds: float) -> None:
         if self._next_tick is not None:
             self._next_tick.cancel()
-        self._next_tick = asyncio.get_running_loop().call_later(seconds, self._tick) if seconds < math.inf else None
+        self._next_tick = (
+            asyncio.get_running_loop().call_later(seconds, self._tick)
+            if seconds < math.inf
+            else None
+        )
 
     async def _clock_sync_loop(self) -> None:
         while True:
             await asyncio.sleep(_MEASURE_EVERY)
-            with contextlib.suppress(ReknitError):  # If the broker is down, the next iteration retries.
+            # If the broker is down, the next iteration retries.
+            with contextlib.suppress(ReknitError):
                 await self._bus.measure()
 
     def _dispatch(self, input_: ReducerInput) -> None:
@@ -383,7 +434,10 @@ class Runner(Generic[S]):
             return
         if self._quiet_since is not None and not self._service.is_quiet(job.state):
             self._tick_promptly()
-        elif self._quiet_since is not None and input_.now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick:
+        elif (
+            self._quiet_since is not None
+            and input_.now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick
+        ):
             self._quiet_since = None
             self._schedule_tick(0.0)
         if decision.wake is not None:
@@ -410,7 +464,8 @@ class Runner(Generic[S]):
 
     def _count_error(self, input_: ReducerInput, error: Exception) -> None:
         what = f"{input_.job}: {type(error).__name__}: {error}"
-        self._failed_at, self._failure = time.monotonic(), what
+        self._failed_at = time.monotonic()
+        self._failure = what
         self._errors[what] += 1
         count = self._errors[what]
         if count == 1 or count % 1000 == 0:
@@ -426,7 +481,9 @@ class Runner(Generic[S]):
     # ----------------------------------------------------------------------------------------------------- outputs
 
     def _queue_publication(self, input_: ReducerInput, out: Publication, reason: str) -> bool:
-        return self._publications.enqueue(input_.job, out, out.trace or ("" if out.opens else input_.trace), reason)
+        return self._publications.enqueue(
+            input_.job, out, out.trace or ("" if out.opens else input_.trace), reason
+        )
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
         if self._service.act is None or action in job.pending:
@@ -444,19 +501,26 @@ class Runner(Generic[S]):
             try:
                 await self._service.act(self._bus, name, action)
             except Exception as error:  # noqa: BLE001 - a failed action must not block later actions
-                self._log.error("action failed", job=name, action=type(action).__name__, exc_info=error)
+                self._log.error(
+                    "action failed", job=name, action=type(action).__name__, exc_info=error
+                )
             finally:
                 job.pending.discard(action)
                 job.actions.task_done()
 
     async def _drain(self) -> None:
-        pending = [self._publications.all_done(), *(job.actions.join() for job in self._jobs.values())]
+        pending = [
+            self._publications.all_done(),
+            *(job.actions.join() for job in self._jobs.values()),
+        ]
         try:
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT):
                 await asyncio.gather(*pending)
                 await self._bus.flush(_SHUTDOWN_TIMEOUT)
         except (TimeoutError, ReknitError):
-            self._log.warning("shut down before all events were published", left=self._publications.waiting)
+            self._log.warning(
+                "shut down before all events were published", left=self._publications.waiting
+            )
 
     async def _reply_to_ping(self, _request: bytes) -> bytes:
         return json.dumps(

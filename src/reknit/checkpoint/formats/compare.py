@@ -16,7 +16,8 @@ from .state_dicts import ABOUT, MODEL, find_model
 from .weight_names import COMMON_KEYS, unwrap_names
 
 _MISSING = object()
-_BLOCK_SIZE = 2**22  # Elements per comparison, which limits the memory used by the float64 differences.
+# Elements per comparison, which limits the memory used by the float64 differences.
+_BLOCK_SIZE = 2**22
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -24,7 +25,8 @@ class Difference:
     """A tensor or other value that is not bitwise identical in two checkpoints."""
 
     name: str
-    a: str  # The tensor's dtype and shape, or the value's repr. Empty if the state has no such entry.
+    # The tensor's dtype and shape, or the value's repr. Empty if the state has no such entry.
+    a: str
     b: str
     changed: int = 0  # Number of elements that differ.
     elements: int = 0
@@ -32,11 +34,13 @@ class Difference:
     relative: float = 0.0  # `norm(a - b) / norm(a)`.
 
 
-def select_comparable(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+def select_comparable(
+    a: Mapping[str, Any], b: Mapping[str, Any]
+) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     """Return the parts of two loaded files that can be compared with each other.
 
-    Two reknit checkpoints are compared in full. If either file is a plain weights file, only the model weights are
-    returned.
+    Two reknit checkpoints are compared in full. If either file is a plain weights file, only the
+    model weights are returned.
     """
     if ABOUT in a and ABOUT in b:
         return a, b
@@ -58,10 +62,16 @@ def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
 
 
 def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[Difference], int]:
-    """Compare two nested state dicts bitwise. Return the differences and the number of entries compared."""
-    ours, theirs = dict(_leaves(a)), dict(_leaves(b))
+    """Compare two nested state dicts bitwise.
+
+    Return the differences and the number of entries compared.
+    """
+    ours = dict(_leaves(a))
+    theirs = dict(_leaves(b))
     names = [*ours, *(name for name in theirs if name not in ours)]
-    found = (_difference(name, ours.get(name, _MISSING), theirs.get(name, _MISSING)) for name in names)
+    found = (
+        _difference(name, ours.get(name, _MISSING), theirs.get(name, _MISSING)) for name in names
+    )
     return [item for item in found if item is not None], len(names)
 
 
@@ -81,11 +91,20 @@ def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 def _difference(name: str, a: Any, b: Any) -> Difference | None:
     if not (isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor)):
-        return None if type(a) is type(b) and repr(a) == repr(b) else Difference(name, _describe(a), _describe(b))
+        return (
+            None
+            if type(a) is type(b) and repr(a) == repr(b)
+            else Difference(name, _describe(a), _describe(b))
+        )
     if a.shape != b.shape or a.dtype != b.dtype:
         return Difference(name, _describe(a), _describe(b))
-    changed, largest, squares, length = 0, 0.0, 0.0, 0.0
-    for x, y in zip(a.reshape(-1).split(_BLOCK_SIZE), b.reshape(-1).split(_BLOCK_SIZE), strict=True):
+    changed = 0
+    largest = 0.0
+    squares = 0.0
+    length = 0.0
+    for x, y in zip(
+        a.reshape(-1).split(_BLOCK_SIZE), b.reshape(-1).split(_BLOCK_SIZE), strict=True
+    ):
         differs = (_bytes(x) != _bytes(y)).any(1)
         changed += int(differs.sum())
         wide = torch.complex128 if x.is_complex() else torch.float64
@@ -95,7 +114,11 @@ def _difference(name: str, a: Any, b: Any) -> Difference | None:
         if delta.numel():
             block_max = float(delta.max())  # NaN if any difference is NaN.
             largest = (
-                block_max if math.isnan(block_max) else max(largest, block_max) if not math.isnan(largest) else largest
+                block_max
+                if math.isnan(block_max)
+                else max(largest, block_max)
+                if not math.isnan(largest)
+                else largest
             )
     if not changed:
         return None

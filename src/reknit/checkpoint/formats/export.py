@@ -25,7 +25,13 @@ from .weight_names import unwrap_names
 Form = Literal["safetensors", "pt", "hf", "dcp"]
 FORMS: tuple[Form, ...] = get_args(Form)
 ALL = "all"
-_SUFFIXES: dict[str, Form] = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt", ".bin": "pt", ".ckpt": "pt"}
+_SUFFIXES: dict[str, Form] = {
+    ".safetensors": "safetensors",
+    ".pt": "pt",
+    ".pth": "pt",
+    ".bin": "pt",
+    ".ckpt": "pt",
+}
 _UNSUPPORTED_SUFFIXES = (
     ".onnx",
     ".gguf",
@@ -45,21 +51,25 @@ class Exported:
     form: Form
     what: str  # Name of the exported model, or `all`.
     finite: bool  # False if any weight is NaN or Inf.
-    left_out: tuple[str, ...]  # Objects that were not exported, with the reason if the format cannot store them.
+    # Objects that were not exported, with the reason if the format cannot store them.
+    left_out: tuple[str, ...]
 
 
 def infer_format(to: Path, form: str | None, what: str) -> Form:
     """Return the format in which to export a checkpoint to the path `to`.
 
-    Unless `form` specifies the format, it is inferred from the file extension. Any other path is treated as a Hugging
-    Face directory.
+    Unless `form` specifies the format, it is inferred from the file extension. Any other path is
+    treated as a Hugging Face directory.
 
     Raises:
-        UsageError: If the format is unknown or cannot store the objects that `what` selects, or if `to` already exists.
+        UsageError: If the format is unknown or cannot store the objects that `what` selects, or if
+            `to` already exists.
     """
     found = form or _SUFFIXES.get(to.suffix, "hf")
     if found not in FORMS or (form is None and to.suffix in _UNSUPPORTED_SUFFIXES):
-        raise UsageError(f"unsupported export format: {form or to.name}", hint=f"use --format {'|'.join(FORMS)}")
+        raise UsageError(
+            f"unsupported export format: {form or to.name}", hint=f"use --format {'|'.join(FORMS)}"
+        )
     if what == ALL and found in ("safetensors", "hf"):
         raise UsageError(
             "this format can store only the weights of one model",
@@ -73,7 +83,8 @@ def infer_format(to: Path, form: str | None, what: str) -> Form:
 def read(path: Path, what: str) -> Restored:
     """Read the parts of a checkpoint that are needed for an export.
 
-    `what` is the name of a model, or `"all"`. Raises `CheckpointError` if the checkpoint is damaged.
+    `what` is the name of a model, or `"all"`. Raises `CheckpointError` if the checkpoint is
+    damaged.
     """
     return read_checkpoint(path, None if what == ALL else module_entries)
 
@@ -85,8 +96,8 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
         restored: The checkpoint, as returned by `read`.
         to: The output file or directory.
         form: The output format, as returned by `infer_format`.
-        what: Name of the tracked model to export. `model` also selects the only model, whatever its name. `all` exports
-            every tracked object, including optimizers.
+        what: Name of the tracked model to export. `model` also selects the only model, whatever its
+            name. `all` exports every tracked object, including optimizers.
 
     Raises:
         UsageError: If the model does not exist or the format cannot store it.
@@ -95,25 +106,36 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     if what != ALL:
         what = find_model(state, what)
         left_out = [
-            name for name in read_skeleton(restored.layout).declared if name != what and not name.startswith("reknit_")
+            name
+            for name in read_skeleton(restored.layout).declared
+            if name != what and not name.startswith("reknit_")
         ]
-        state = {name: state[what][original] for original, name in unwrap_names(state[what]).items()}
+        state = {
+            name: state[what][original] for original, name in unwrap_names(state[what]).items()
+        }
     with _atomic_output(to) as temp:
         if form == "dcp":
             _write_dcp(temp, state if what == ALL else {MODEL: state})
         elif form == "pt":
             torch.save(_loadable_entries(state, left_out), temp)
         elif form == "hf":
-            _write_hf_directory(temp, state, read_skeleton(restored.layout).configurations.get(what, {}))
+            _write_hf_directory(
+                temp, state, read_skeleton(restored.layout).configurations.get(what, {})
+            )
         else:
             _write_safetensors(temp, state)
     manifest = restored.manifest
-    return Exported(manifest.checkpoint, manifest.step, to, form, what, manifest.finite, tuple(left_out))
+    return Exported(
+        manifest.checkpoint, manifest.step, to, form, what, manifest.finite, tuple(left_out)
+    )
 
 
 @contextlib.contextmanager
 def _atomic_output(to: Path) -> Iterator[Path]:
-    """Yield a temporary path, then fsync it and rename it to `to`. On failure, the temporary path is removed."""
+    """Yield a temporary path, then fsync it and rename it to `to`.
+
+    On failure, the temporary path is removed.
+    """
     make_directory(to.absolute().parent)
     temp = to.with_name(f".{to.name}.{os.getpid()}{TEMP_SUFFIX}")
     try:
@@ -137,7 +159,10 @@ def _sync(path: Path) -> None:
 
 
 def _write_safetensors(file: Path, state: Mapping[str, Any], *, once: bool = False) -> None:
-    """Write named tensors to a safetensors file. Tied tensors are stored under each name unless `once` is set."""
+    """Write named tensors to a safetensors file.
+
+    Tied tensors are stored under each name unless `once` is set.
+    """
     tensors: dict[str, torch.Tensor] = {}
     seen: set[int] = set()
     for name, item in state.items():
@@ -156,22 +181,32 @@ def _write_safetensors(file: Path, state: Mapping[str, Any], *, once: bool = Fal
         file.chmod(0o644)  # safetensors creates the file readable only by its owner.
     except (KeyError, ValueError) as error:
         raise UsageError(
-            f"failed to store the weights as safetensors: {error}", hint="export to a .pt file instead"
+            f"failed to store the weights as safetensors: {error}",
+            hint="export to a .pt file instead",
         ) from error
 
 
-def _write_hf_directory(directory: Path, state: Mapping[str, Any], config: Mapping[str, str]) -> None:
+def _write_hf_directory(
+    directory: Path, state: Mapping[str, Any], config: Mapping[str, str]
+) -> None:
     if not config:
         raise UsageError(
-            "cannot export for `from_pretrained`: the model has no Hugging Face configuration, or it uses adapters",
-            hint="export to model.safetensors, or call model.load_state_dict(reknit.load(…)['model']) and then "
-            "model.save_pretrained(…) in a script",
+            "cannot export for `from_pretrained`: the model has no Hugging Face configuration, "
+            "or it uses adapters",
+            hint=(
+                "export to model.safetensors, or call "
+                "model.load_state_dict(reknit.load(…)['model']) and then "
+                "model.save_pretrained(…) in a script"
+            ),
         )
     if others := config.keys() - {"config.json", "generation_config.json"}:
         raise UsageError(
-            f"the checkpoint contains the unexpected configuration file {others.pop()!r} and may have been "
-            "tampered with",
-            hint="check who has write access to the checkpoint; exporting to model.safetensors writes only the weights",
+            f"the checkpoint contains the unexpected configuration file {others.pop()!r} and may "
+            "have been tampered with",
+            hint=(
+                "check who has write access to the checkpoint; exporting to model.safetensors "
+                "writes only the weights"
+            ),
         )
     directory.mkdir()
     _write_safetensors(directory / "model.safetensors", state, once=True)
@@ -182,7 +217,8 @@ def _write_hf_directory(directory: Path, state: Mapping[str, Any], config: Mappi
 def _write_dcp(directory: Path, state: Mapping[str, Any]) -> None:
     from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415 - slow import
 
-    with warnings.catch_warnings(action="ignore"):  # DCP warns about running without a process group.
+    # DCP warns about running without a process group.
+    with warnings.catch_warnings(action="ignore"):
         save(dict(state), checkpoint_id=directory, no_dist=True)
 
 
@@ -200,7 +236,19 @@ def _loadable_entries(state: Mapping[str, Any], left_out: list[str]) -> dict[str
     return loadable
 
 
-_LOADABLE_TYPES = (type(None), bool, int, float, complex, str, bytes, bytearray, torch.Size, torch.dtype, torch.device)
+_LOADABLE_TYPES = (
+    type(None),
+    bool,
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    bytearray,
+    torch.Size,
+    torch.dtype,
+    torch.device,
+)
 
 
 def _find_unloadable(value: Any, path: str) -> str:
@@ -210,7 +258,9 @@ def _find_unloadable(value: Any, path: str) -> str:
         return ""
     parts: list[tuple[Any, Any]] = []
     if kind in (dict, collections.OrderedDict, collections.Counter):
-        parts = [(f"{path} (key)", key) for key in value] + [(f"{path}.{key}", item) for key, item in value.items()]
+        parts = [(f"{path} (key)", key) for key in value] + [
+            (f"{path}.{key}", item) for key, item in value.items()
+        ]
     elif kind in (list, tuple, set):
         parts = [(f"{path}.{number}", item) for number, item in enumerate(value)]
     else:

@@ -22,10 +22,12 @@ def is_parallel(module: torch.nn.Module) -> bool:
 def config_files(module: torch.nn.Module) -> dict[str, str]:
     """Return the names and contents of the configuration files that `save_pretrained` would write for a model.
 
-    The result is empty for models that are not from Hugging Face. It is also empty for models with adapters, which need
-    additional files and would otherwise be loaded with newly initialized layers.
+    The result is empty for models that are not from Hugging Face. It is also empty for models with
+    adapters, which need additional files and would otherwise be loaded with newly initialized
+    layers.
     """
-    if module not in _cache:  # Cached, because this takes milliseconds and every checkpoint needs it.
+    # Cached, because this takes milliseconds and every checkpoint needs it.
+    if module not in _cache:
         try:
             _cache[module] = _config_files(module)
         except Exception:  # noqa: BLE001 - for example, not JSON-serializable; save the state without it
@@ -40,7 +42,10 @@ def _config_files(module: torch.nn.Module) -> dict[str, str]:
     if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):
         return {}
     about = json.loads(model.config.to_json_string(use_diff=False))
-    about |= {"architectures": [type(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
+    about |= {
+        "architectures": [type(model).__name__],
+        "dtype": str(model.dtype).removeprefix("torch."),
+    }
     files = {"config.json": json.dumps(about, indent=2, sort_keys=True) + "\n"}
     if model.can_generate() and getattr(model, "generation_config", None) is not None:
         files["generation_config.json"] = model.generation_config.to_json_string()

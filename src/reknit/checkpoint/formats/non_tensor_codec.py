@@ -1,8 +1,9 @@
 """Serializes state dicts without pickle, using a fixed table of supported types.
 
-`Encoder.encode(value, path)` converts a nested value into a structure that msgpack can pack. Each tensor or NumPy array
-is passed to the `take` callback and replaced by an index. `decode` reverses the conversion. A container is encoded as a
-list that starts with a type tag, and values that msgpack supports natively are left unchanged:
+`Encoder.encode(value, path)` converts a nested value into a structure that msgpack can pack. Each
+tensor or NumPy array is passed to the `take` callback and replaced by an index. `decode` reverses
+the conversion. A container is encoded as a list that starts with a type tag, and values that
+msgpack supports natively are left unchanged:
 
     {"lr": 0.1, 3: (t, None)}   ->   ["d", "lr", 0.1, 3, ["t", ["T", 0], None]]
 
@@ -30,7 +31,8 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
 
-_MAX_DEPTH = 60  # Each level uses five Python frames, and the recursion limit must leave room for the caller.
+# Each level uses five Python frames, and the recursion limit must leave room for the caller.
+_MAX_DEPTH = 60
 _FACTORIES: dict[str, Any] = {
     "None": None,
     "int": int,
@@ -42,11 +44,12 @@ _FACTORIES: dict[str, Any] = {
     "dict": dict,
     "set": set,
 }
-_MIN_INT, _MAX_INT = -(2**63), 2**64 - 1
+_MIN_INT = -(2**63)
+_MAX_INT = 2**64 - 1
 _PLAIN = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
-    "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, dates and Enum "
-    "members, nested in dicts, lists, tuples and sets"
+    "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, "
+    "dates and Enum members, nested in dicts, lists, tuples and sets"
 )
 
 
@@ -57,7 +60,10 @@ def dtype_name(dtype: torch.dtype) -> str:
 
 
 def parse_dtype(name: str) -> torch.dtype:
-    """Return the torch dtype with the given name. Raise `StateError` if the dtype is not supported."""
+    """Return the torch dtype with the given name.
+
+    Raise `StateError` if the dtype is not supported.
+    """
     dtype = getattr(torch, name, None) if name in ITEM_BYTES else None
     if not isinstance(dtype, torch.dtype):
         raise StateError(f"dtype {name!r} is not supported with torch {torch.__version__}")
@@ -66,19 +72,28 @@ def parse_dtype(name: str) -> torch.dtype:
 
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
     """Raise `StateError` if a tensor cannot be serialized as raw bytes."""
-    if type(tensor) not in _PLAIN:  # Fast path, because torch's isinstance checks for parameters are slow.
+    # Fast path, because torch's isinstance checks for parameters are slow.
+    if type(tensor) not in _PLAIN:
         if isinstance(tensor, (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)):
             raise StateError(
                 f"{path} is an uninitialized parameter or buffer of a lazy module",
                 hint="run one forward pass of the lazy module before training starts",
             )
         if not _behaves_like_plain_tensor(tensor):
-            raise StateError(f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized", hint=_HINT)
+            raise StateError(
+                f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized",
+                hint=_HINT,
+            )
     if tensor.is_meta:
         raise StateError(
-            f"{path} is on the meta device and has no data", hint="materialize the module before training starts"
+            f"{path} is on the meta device and has no data",
+            hint="materialize the module before training starts",
         )
-    if tensor.layout != torch.strided or tensor.is_quantized or dtype_name(tensor.dtype) not in ITEM_BYTES:
+    if (
+        tensor.layout != torch.strided
+        or tensor.is_quantized
+        or dtype_name(tensor.dtype) not in ITEM_BYTES
+    ):
         raise StateError(
             f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",
             hint=RESTART_MODE_HINT,
@@ -104,7 +119,8 @@ def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
 class Encoder:
     """Converts the values of a state dict to structures that msgpack can serialize, without using pickle.
 
-    Each tensor is passed to `take(tensor, path)`, which stores it and returns the index that replaces it.
+    Each tensor is passed to `take(tensor, path)`, which stores it and returns the index that
+    replaces it.
     """
 
     def __init__(self, take: Callable[[torch.Tensor, str], int]) -> None:
@@ -135,9 +151,13 @@ class Encoder:
     def _array(self, value: np.ndarray[Any, Any], path: str) -> Any:
         if type(value) is not np.ndarray or value.dtype.kind in "OV":
             raise StateError(
-                f"{path} is a {_type_name(value)} of dtype {value.dtype}, which cannot be serialized", hint=_HINT
+                f"{path} is a {_type_name(value)} of dtype {value.dtype}, which cannot be "
+                "serialized",
+                hint=_HINT,
             )
-        contiguous = value if value.flags.c_contiguous and value.flags.writeable else value.copy(order="C")
+        contiguous = (
+            value if value.flags.c_contiguous and value.flags.writeable else value.copy(order="C")
+        )
         raw = contiguous.reshape(-1).view(np.uint8) if contiguous.nbytes else np.empty(0, np.uint8)
         return ["N", value.dtype.str, list(value.shape), self._take(torch.from_numpy(raw), path)]
 
@@ -159,8 +179,12 @@ class Encoder:
         if kind is list or kind is tuple:
             return ["l" if kind is list else "t", *self._items(value, path)]
         if kind is set or kind is frozenset:
-            # Sort, because set order differs between processes and all workers must produce the same encoding.
-            return ["s" if kind is set else "f", *sorted(self._items(value, path), key=msgpack_codec.pack)]
+            # Sort, because set order differs between processes and all workers must produce the
+            # same encoding.
+            return [
+                "s" if kind is set else "f",
+                *sorted(self._items(value, path), key=msgpack_codec.pack),
+            ]
         if kind is collections.OrderedDict:
             metadata = torch_internals.state_dict_metadata(value)
             return ["o", self.encode(metadata, f"{path}._metadata"), *self._pairs(value, path)]
@@ -173,7 +197,8 @@ class Encoder:
                 if value.default_factory is factory:
                     return ["dd", name, *self._pairs(value, path)]
             raise StateError(
-                f"{path} is a defaultdict of {value.default_factory!r}, which cannot be serialized", hint=_HINT
+                f"{path} is a defaultdict of {value.default_factory!r}, which cannot be serialized",
+                hint=_HINT,
             )
         raise StateError(f"{path} is a {_type_name(value)}, which cannot be serialized", hint=_HINT)
 
@@ -184,7 +209,9 @@ class Encoder:
         encoded: list[Any] = []
         for key, item in value.items():
             if isinstance(key, torch.Tensor):
-                raise StateError(f"{path} has a tensor as a key, which cannot be serialized", hint=_HINT)
+                raise StateError(
+                    f"{path} has a tensor as a key, which cannot be serialized", hint=_HINT
+                )
             encoded += (self.encode(key, f"{path} (key)"), self.encode(item, f"{path}.{key}"))
         return encoded
 
@@ -231,7 +258,8 @@ def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.
     raw = tensor(number).numpy()
     if math.prod(map(operator.index, shape)) * dtype.itemsize != raw.nbytes or not dtype.itemsize:
         raise WireError(
-            f"an array of dtype {name} and shape {shape} does not match the stored size of {raw.nbytes} bytes"
+            f"an array of dtype {name} and shape {shape} does not match the stored size of "
+            f"{raw.nbytes} bytes"
         )
     array: np.ndarray[Any, Any] = np.empty(shape, dtype)
     if array.nbytes:
@@ -281,11 +309,15 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     "t": lambda rest, tensor: tuple(decode(x, tensor) for x in rest),
     "s": lambda rest, tensor: {decode(x, tensor) for x in rest},
     "f": lambda rest, tensor: frozenset(decode(x, tensor) for x in rest),
-    "q": lambda rest, tensor: collections.deque((decode(x, tensor) for x in rest[1:]), maxlen=rest[0]),
+    "q": lambda rest, tensor: collections.deque(
+        (decode(x, tensor) for x in rest[1:]), maxlen=rest[0]
+    ),
     "d": lambda rest, tensor: dict(_decode_pairs(rest, tensor)),
     "o": _decode_ordered,
     "c": lambda rest, tensor: collections.Counter(dict(_decode_pairs(rest, tensor))),
-    "dd": lambda rest, tensor: collections.defaultdict(_FACTORIES[rest[0]], _decode_pairs(rest[1:], tensor)),
+    "dd": lambda rest, tensor: collections.defaultdict(
+        _FACTORIES[rest[0]], _decode_pairs(rest[1:], tensor)
+    ),
 }
 
 
@@ -322,7 +354,10 @@ def _encode_time(value: Any) -> list[Any] | None:
 def _encode_member(value: enum.Enum) -> list[Any] | None:
     """Encode an enum member, or return None if its class cannot be looked up by name, such as a local class."""
     kind = type(value)
-    if _find_enum_class(kind.__module__, kind.__qualname__) is not kind or value.name not in kind.__members__:
+    if (
+        _find_enum_class(kind.__module__, kind.__qualname__) is not kind
+        or value.name not in kind.__members__
+    ):
         return None
     return ["enum", kind.__module__, kind.__qualname__, value.name]
 
@@ -330,15 +365,20 @@ def _encode_member(value: enum.Enum) -> list[Any] | None:
 def _find_enum_class(module: str, name: str) -> Any:
     found: Any = sys.modules.get(module)  # Never import, so that loading a state cannot run code.
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)  # getattr on a lazy module could trigger an import.
+        # getattr on a lazy module could trigger an import.
+        found = getattr(found, "__dict__", {}).get(part)
     return found
 
 
 def _decode_member(module: str, kind: str, name: str) -> Any:
     found = _find_enum_class(module, kind)
-    if not (isinstance(found, type) and issubclass(found, enum.Enum)) or name not in found.__members__:
+    if (
+        not (isinstance(found, type) and issubclass(found, enum.Enum))
+        or name not in found.__members__
+    ):
         raise StateError(
-            f"the state contains the enum member {module}.{kind}.{name}, which is not defined in this process",
+            f"the state contains the enum member {module}.{kind}.{name}, which is not defined in "
+            "this process",
             hint="import the module that defines the enum before loading the state",
         )
     return found[name]
@@ -356,7 +396,11 @@ def _is_utf8(text: str) -> bool:
 
 def _type_name(value: object) -> str:
     kind = type(value)
-    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+    return (
+        kind.__qualname__
+        if kind.__module__ == "builtins"
+        else f"{kind.__module__}.{kind.__qualname__}"
+    )
 
 
 def size_of(shape: tuple[int, ...], dtype: str) -> int:

@@ -21,7 +21,9 @@ from .state_dicts import module_entries, state_dicts
 from .weight_files import WeightFiles
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
-"""Maps the path of each state dict in a file, such as `model` or "" for the top level, to its named tensors."""
+"""Maps the path of each state dict in a file, such as `model` or "" for the top level, to its named
+tensors.
+"""
 
 
 def read_weights(found: WeightFiles) -> Groups:
@@ -40,7 +42,9 @@ def read_weights(found: WeightFiles) -> Groups:
             hint="save the weights as a state dict: torch.save(model.state_dict(), path)",
         ) from error
     if not groups:
-        raise UsageError(f"{found.path} contains no named tensors", hint="save the result of model.state_dict()")
+        raise UsageError(
+            f"{found.path} contains no named tensors", hint="save the result of model.state_dict()"
+        )
     return groups
 
 
@@ -65,11 +69,14 @@ class _MetadataUnpickler(pickle.Unpickler):
     """A restricted unpickler that can create only the metadata classes of a distributed checkpoint (DCP)."""
 
     def find_class(self, module: str, name: str) -> Any:
-        if module.partition(".")[0] == "pathlib":  # The path that the checkpoint was saved to is not needed.
+        # The path that the checkpoint was saved to is not needed.
+        if module.partition(".")[0] == "pathlib":
             return lambda *_: None
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
         if not is_dtype and name not in DCP_METADATA_GLOBALS.get(module, ()):
-            raise pickle.UnpicklingError(f"loading .metadata would call {module}.{name}, which is not allowed")
+            raise pickle.UnpicklingError(
+                f"loading .metadata would call {module}.{name}, which is not allowed"
+            )
         return super().find_class(module, name)
 
 
@@ -90,15 +97,21 @@ def _read_dcp(directory: Path) -> Mapping[Any, Any]:
     planner: Any = DefaultLoadPlanner()
     planner.load_bytes = _refuse_object  # torch's implementation would unpickle the bytes.
     reader: Any = FileSystemReader(directory)
-    reader.read_metadata = lambda *_, **__: metadata  # torch's implementation uses an unrestricted unpickler.
-    paths = {name: (metadata.planner_data or {}).get(name, (name,)) for name in metadata.state_dict_metadata}
+    # torch's implementation uses an unrestricted unpickler.
+    reader.read_metadata = lambda *_, **__: metadata
+    paths = {
+        name: (metadata.planner_data or {}).get(name, (name,))
+        for name in metadata.state_dict_metadata
+    }
     flat = {
         name: torch.empty(item.size, dtype=item.properties.dtype)
         for name, item in metadata.state_dict_metadata.items()
         # An integer in the path indicates optimizer state.
-        if isinstance(item, TensorStorageMetadata) and all(isinstance(key, str) for key in paths[name])
+        if isinstance(item, TensorStorageMetadata)
+        and all(isinstance(key, str) for key in paths[name])
     }
-    with warnings.catch_warnings(action="ignore"):  # DCP warns about running without a process group.
+    # DCP warns about running without a process group.
+    with warnings.catch_warnings(action="ignore"):
         load(flat, storage_reader=reader, planner=planner, no_dist=True)
     state: dict[str, Any] = {}
     for name, tensor in flat.items():
@@ -110,9 +123,15 @@ def _read_dcp(directory: Path) -> Mapping[Any, Any]:
     return state
 
 
-def find_groups(value: Mapping[Any, Any], path: str = "") -> Iterator[tuple[str, dict[str, torch.Tensor]]]:
+def find_groups(
+    value: Mapping[Any, Any], path: str = ""
+) -> Iterator[tuple[str, dict[str, torch.Tensor]]]:
     """Yield the path and the named tensors of each state dict in a nested mapping."""
-    tensors = {name: item for name, item in value.items() if isinstance(name, str) and isinstance(item, torch.Tensor)}
+    tensors = {
+        name: item
+        for name, item in value.items()
+        if isinstance(name, str) and isinstance(item, torch.Tensor)
+    }
     if tensors:
         yield path, tensors
     for name, item in value.items():

@@ -27,13 +27,13 @@ ABOUT = "reknit"
 def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
     """Load a checkpoint and return the state dict or the value of each item of the `State`, by name.
 
-    Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are on the CPU.
-    `state["reknit"]` contains the job, run, checkpoint ID, step and epoch. Every file is verified against its hash.
-    This function does not need a running job or a GPU.
+    Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are
+    on the CPU. `state["reknit"]` contains the job, run, checkpoint ID, step and epoch. Every file
+    is verified against its hash. This function does not need a running job or a GPU.
 
     Args:
-        path: A checkpoint directory, or a job directory, from which the latest valid checkpoint is loaded. The default,
-            `"latest"`, selects the job that last ran on this machine.
+        path: A checkpoint directory, or a job directory, from which the latest valid checkpoint is
+            loaded. The default, `"latest"`, selects the job that last ran on this machine.
 
     Raises:
         UsageError: If no checkpoint is found.
@@ -58,12 +58,16 @@ def read_skeleton(layout: Layout) -> Skeleton:
     """Return the skeleton of a checkpoint. Raise `WireError` if it is invalid."""
     fields = msgpack_codec.unpack(layout.skeleton)
     if fields["format"] != FORMAT:
-        raise WireError(f"the state has format {fields['format']}, which needs another version of reknit")
+        raise WireError(
+            f"the state has format {fields['format']}, which needs another version of reknit"
+        )
     return msgpack_codec.typed(fields, Skeleton)
 
 
 @parsing("the index of the checkpoint")
-def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict[str, Any], list[str]]:
+def state_dicts(
+    restored: Restored, *, modules_only: bool = False
+) -> tuple[dict[str, Any], list[str]]:
     """Return a checkpoint's state dicts by name, and an error message for each object that cannot be decoded.
 
     The tensors are views of `restored.memory`.
@@ -77,7 +81,8 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
         return views[number]
 
     state: dict[str, Any] = {}
-    models, left_out = [], []
+    models = []
+    left_out = []
     for name, (kind, encoded, *_) in skeleton.declared.items():
         if modules_only and kind != "module":
             continue
@@ -88,7 +93,9 @@ def state_dicts(restored: Restored, *, modules_only: bool = False) -> tuple[dict
             continue
         if kind == "module":
             parallel = name in skeleton.parallel
-            state[name] = {strip_wrappers(key, parallel=parallel): item for key, item in state[name].items()}
+            state[name] = {
+                strip_wrappers(key, parallel=parallel): item for key, item in state[name].items()
+            }
             models += [name] if state[name] else []
     manifest = restored.manifest
     metadata = {
@@ -112,12 +119,19 @@ def find_model(state: Mapping[str, Any], what: str) -> str:
     models: list[str] = state[ABOUT]["models"]
     if what in models:
         return what
-    own = [name for name in models if COUNT not in state[name]]  # Exclude averaged (EMA or SWA) copies.
+    # Exclude averaged (EMA or SWA) copies.
+    own = [name for name in models if COUNT not in state[name]]
     if what == MODEL and len(own) == 1:
         return own[0]
-    hint = f"select one with --what {'|'.join(models)}" if models else "none of the saved objects has weights"
+    hint = (
+        f"select one with --what {'|'.join(models)}"
+        if models
+        else "none of the saved objects has weights"
+    )
     raise UsageError(
-        f"the checkpoint has {'several models' if what == MODEL and models else f'no model {what!r}'}", hint=hint
+        "the checkpoint has "
+        f"{'several models' if what == MODEL and models else f'no model {what!r}'}",
+        hint=hint,
     )
 
 
@@ -127,17 +141,27 @@ def module_entries(layout: Layout) -> list[Entry]:
     skeleton = read_skeleton(layout)
     states = [encoded for kind, encoded, *_ in skeleton.declared.values() if kind == "module"]
     indices = {tensor_index(leaf) for encoded in states for _, leaf in leaves(encoded, "")}
-    numbers = {entry for index in indices if index is not None for entry, _ in skeleton.tensors[index].shards}
+    numbers = {
+        entry
+        for index in indices
+        if index is not None
+        for entry, _ in skeleton.tensors[index].shards
+    }
     return [layout.entries[number] for number in sorted(numbers)]
 
 
 def _assemble(restored: Restored, saved: SavedTensor) -> torch.Tensor:
-    shards = [(_view(restored.memory, restored.layout.entries[entry]), offset) for entry, offset in saved.shards]
+    shards = [
+        (_view(restored.memory, restored.layout.entries[entry]), offset)
+        for entry, offset in saved.shards
+    ]
     if not saved.shape:
         return shards[0][0]
     whole = shards[0][0].new_empty(saved.shape)
     for shard, offset in shards:
-        whole[tuple(slice(at, at + size) for at, size in zip(offset, shard.shape, strict=True))] = shard
+        whole[tuple(slice(at, at + size) for at, size in zip(offset, shard.shape, strict=True))] = (
+            shard
+        )
     return whole
 
 

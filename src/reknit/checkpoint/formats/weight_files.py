@@ -16,7 +16,10 @@ from reknit.checkpoint.manifest import MANIFEST, hash_file
 from reknit.checkpoint.storage import StoragePath, is_address
 
 Form = Literal["reknit", "safetensors", "torch", "dcp"]
-_HINT = "supported sources are .safetensors and .pt files, Hugging Face and DCP directories, and reknit checkpoints"
+_HINT = (
+    "supported sources are .safetensors and .pt files, Hugging Face and DCP directories, and "
+    "reknit checkpoints"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -25,10 +28,14 @@ class WeightFiles:
 
     path: StoragePath  # A file or directory. A reknit checkpoint may be in an object store.
     form: Form
-    files: tuple[Path, ...] = ()  # The weight files. Empty for a reknit checkpoint, whose manifest lists them.
+    # The weight files. Empty for a reknit checkpoint, whose manifest lists them.
+    files: tuple[Path, ...] = ()
 
     def digest(self) -> str:
-        """Return a hexadecimal hash of the contents of the weight files. It does not depend on the file names."""
+        """Return a hexadecimal hash of the contents of the weight files.
+
+        It does not depend on the file names.
+        """
         if self.form == "reknit":
             return xxhash.xxh3_128_hexdigest((self.path / MANIFEST).read_bytes())
         parts = [hash_file(file)[1] for file in self.files]
@@ -47,11 +54,16 @@ def weight_files(source: str) -> WeightFiles:
         return WeightFiles(find_listed(source, latest_job).path, "reknit")
     path = Path(source).expanduser().absolute()
     if path.is_file():
-        return WeightFiles(path, "safetensors" if path.suffix == ".safetensors" else "torch", (path,))
+        return WeightFiles(
+            path, "safetensors" if path.suffix == ".safetensors" else "torch", (path,)
+        )
     if (path / ".metadata").is_file():
         return WeightFiles(path, "dcp", (path / ".metadata", *sorted(path.glob("*.distcp"))))
     # In the order that `from_pretrained` prefers.
-    kinds: tuple[tuple[Form, str], ...] = (("safetensors", "*.safetensors"), ("torch", "pytorch_model*.bin"))
+    kinds: tuple[tuple[Form, str], ...] = (
+        ("safetensors", "*.safetensors"),
+        ("torch", "pytorch_model*.bin"),
+    )
     for form, pattern in kinds:
         found = [] if (path / MANIFEST).exists() else sorted(path.glob(pattern))
         if found:
@@ -68,16 +80,23 @@ def _parts(directory: Path, found: list[Path]) -> tuple[Path, ...]:
         return (found[0],)
     if len(indexes) != 1:
         listing = format_names([file.name for file in found], 5)
-        raise UsageError(f"{directory} contains several weights files: {listing}", hint="pass the path of one file")
+        raise UsageError(
+            f"{directory} contains several weights files: {listing}",
+            hint="pass the path of one file",
+        )
     try:
         names = sorted(set(json.loads(indexes[0].read_bytes())["weight_map"].values()))
-        if any(Path(name).is_absolute() or ".." in Path(name).parts or len(name.encode()) > 255 for name in names):
+        if any(
+            Path(name).is_absolute() or ".." in Path(name).parts or len(name.encode()) > 255
+            for name in names
+        ):
             raise ValueError("the index lists a file outside its directory")
     except MALFORMED as error:
         raise UsageError(f"{indexes[0]} is not a valid weights index ({error})") from error
     missing = [name for name in names if not (directory / name).is_file()]
     if missing:
         raise UsageError(
-            f"{directory} is incomplete: missing {format_names(missing, 5)}", hint="copy or download it again"
+            f"{directory} is incomplete: missing {format_names(missing, 5)}",
+            hint="copy or download it again",
         )
     return tuple(directory / name for name in names)

@@ -1,7 +1,7 @@
 """Matches the tensor names in a weights file to the parameter names of a model.
 
-Prefixes added by `torch.compile` or parallel wrappers (`_orig_mod.0.weight`, `module.0.weight`) are ignored. Apart from
-that, the names must match exactly, as with `load_state_dict(strict=True)`.
+Prefixes added by `torch.compile` or parallel wrappers (`_orig_mod.0.weight`, `module.0.weight`) are
+ignored. Apart from that, the names must match exactly, as with `load_state_dict(strict=True)`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from reknit._compat.torch_internals import WRAPPER_PREFIXES
 
 _MODULE_PREFIX = "module."  # Added by DistributedDataParallel, DataParallel and AveragedModel.
 COUNT = "n_averaged"  # The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.
-COMMON_KEYS = ("model", "state_dict", "model_state_dict")  # Common keys for the model in a training checkpoint.
+# Common keys for the model in a training checkpoint.
+COMMON_KEYS = ("model", "state_dict", "model_state_dict")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,7 +32,10 @@ class Match:
 
 
 def strip_wrappers(name: str, *, parallel: bool = False) -> str:
-    """Remove wrapper prefixes from a parameter name. Set `parallel` to also remove DDP's `module.` prefix."""
+    """Remove wrapper prefixes from a parameter name.
+
+    Set `parallel` to also remove DDP's `module.` prefix.
+    """
     for wrapper in WRAPPER_PREFIXES:
         name = name.replace(wrapper, "")
     return name.removeprefix(_MODULE_PREFIX) if parallel else name
@@ -40,11 +44,16 @@ def strip_wrappers(name: str, *, parallel: bool = False) -> str:
 def unwrap_names(names: Collection[str]) -> dict[str, str]:
     """Map each state dict key to the corresponding key of the unwrapped model.
 
-    Prefixes such as `_orig_mod.` are removed, and the `n_averaged` buffer of an `AveragedModel` is omitted.
+    Prefixes such as `_orig_mod.` are removed, and the `n_averaged` buffer of an `AveragedModel` is
+    omitted.
     """
     found = {name: strip_wrappers(name) for name in names}
-    if COUNT in found.values() and all(item == COUNT or item.startswith(_MODULE_PREFIX) for item in found.values()):
-        found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items() if item != COUNT}
+    if COUNT in found.values() and all(
+        item == COUNT or item.startswith(_MODULE_PREFIX) for item in found.values()
+    ):
+        found = {
+            name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items() if item != COUNT
+        }
     return found
 
 
@@ -60,11 +69,15 @@ def match(theirs: Collection[str], ours: Mapping[str, int]) -> Match:
 
     Args:
         theirs: The names in the file.
-        ours: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs only one of their
-            names.
+        ours: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs
+            only one of their names.
     """
-    unchanged: Callable[[Collection[str]], dict[str, str]] = lambda names: {name: name for name in names}  # noqa: E731
-    found = [_match(rename(theirs), rename(ours), ours) for rename in (unchanged, _strip_all_prefixes)]
+    unchanged: Callable[[Collection[str]], dict[str, str]] = lambda names: {
+        name: name for name in names
+    }  # noqa: E731
+    found = [
+        _match(rename(theirs), rename(ours), ours) for rename in (unchanged, _strip_all_prefixes)
+    ]
     return min(found, key=lambda item: len(item.missing) + len(item.unexpected))
 
 
@@ -72,7 +85,11 @@ def _match(theirs: Mapping[str, str], ours: Mapping[str, str], numbers: Mapping[
     originals = {name: original for original, name in theirs.items()}
     taken = {name: originals[item] for name, item in ours.items() if item in originals}
     by_number = {numbers[name]: original for name, original in taken.items()}
-    taken = {name: taken.get(name) or by_number[numbers[name]] for name in ours if numbers[name] in by_number}
+    taken = {
+        name: taken.get(name) or by_number[numbers[name]]
+        for name in ours
+        if numbers[name] in by_number
+    }
     used = set(taken.values())
     return Match(
         taken,
@@ -85,7 +102,8 @@ def choose(found: Mapping[str, Match], name: str, *, alone: bool) -> str | None:
     """Return the path of the state dict in a file that belongs to the model `name`, or None if none matches.
 
     Args:
-        found: Maps the path of each state dict in the file (such as `model` or `ema`) to its match result.
+        found: Maps the path of each state dict in the file (such as `model` or `ema`) to its match
+            result.
         name: The name under which the script tracks the model.
         alone: Whether this is the only model, in which case the state dict may have any name.
 

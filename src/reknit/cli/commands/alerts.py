@@ -34,8 +34,12 @@ def alerts(
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new alerts until the job finishes.")] = False,
-    include_cleared: Annotated[bool, typer.Option("--all", "-a", help="Include cleared alerts.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Print new alerts until the job finishes.")
+    ] = False,
+    include_cleared: Annotated[
+        bool, typer.Option("--all", "-a", help="Include cleared alerts.")
+    ] = False,
     as_json: options.JsonLinesFlag = False,
 ) -> None:
     """Show a job's active alerts, or silence an alert.
@@ -47,11 +51,20 @@ def alerts(
     settings = options.settings(job=job, nats=nats)
     if follow:
         asyncio.run(
-            for_each_event(settings, lambda received: _show(received, as_json=as_json), areas=["monitor"], follow=True)
+            for_each_event(
+                settings,
+                lambda received: _show(received, as_json=as_json),
+                areas=["monitor"],
+                follow=True,
+            )
         )
         return
     status, log = read_job(settings, _read)
-    raised = [(received, alert) for received, alert in log if status.alerts.get((alert.alert, alert.subject)) is alert]
+    raised = [
+        (received, alert)
+        for received, alert in log
+        if status.alerts.get((alert.alert, alert.subject)) is alert
+    ]
     shown = log if include_cleared else raised
     if as_json:
         output.document([row_of(received) for received, _ in shown])
@@ -67,13 +80,19 @@ def alerts(
 def silence(
     context: typer.Context,
     name: Annotated[
-        str, typer.Argument(metavar="ALERT", help="Name of the alert, or `all`. Omit it to list the active silences.")
+        str,
+        typer.Argument(
+            metavar="ALERT",
+            help="Name of the alert, or `all`. Omit it to list the active silences.",
+        ),
     ] = "",
     *,
     about: Annotated[
         str,
         typer.Option(
-            "--about", metavar="NAME", help="Silence only alerts about this worker, or this node and its workers."
+            "--about",
+            metavar="NAME",
+            help="Silence only alerts about this worker, or this node and its workers.",
         ),
     ] = "",
     duration: Annotated[
@@ -85,7 +104,9 @@ def silence(
             help="How long to mute the alert, such as 30m, 2h or 1d. 0 unmutes it.",
         ),
     ] = "1h",  # type: ignore[assignment]  # it is parsed as what is typed
-    reason: Annotated[str, typer.Option("--reason", help="Reason to record in the event log.")] = "",
+    reason: Annotated[
+        str, typer.Option("--reason", help="Reason to record in the event log.")
+    ] = "",
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
     as_json: options.JsonFlag = False,
@@ -105,13 +126,16 @@ def silence(
         output.document(rows)
     elif rows:
         columns = ("alert", "about", "until", "reason")
-        output.table(columns, [(s.alert, s.subject or "all", _clock(s.until), s.reason) for s in rows])
+        output.table(
+            columns, [(s.alert, s.subject or "all", _clock(s.until), s.reason) for s in rows]
+        )
     else:
         output.note("no active silences")
 
 
 async def _silence(settings: Settings, name: str, about: str, seconds: float, reason: str) -> None:
-    async with open_job(settings) as reader:  # A job that has already failed can still have an active alert.
+    # A job that has already failed can still have an active alert.
+    async with open_job(settings) as reader:
         now = time.monotonic() + reader.bus.ahead
         request = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
         await reader.bus.publish(reader.job, request)
@@ -122,7 +146,8 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
 
 async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
     """Return the job's status and all alert events in its event log."""
-    status, log = Status(reader.job), []
+    status = Status(reader.job)
+    log = []
     events: list[Received] = []
     await reader.bus.read(events.append, job=reader.job, abridged=True)
     for received in events:
@@ -144,9 +169,21 @@ def _show(received: Received, *, as_json: bool) -> None:
 
 
 def _row(received: Received, alert: Alert, status: Status | None = None) -> tuple[Any, ...]:
-    until = silenced_until(status, alert.alert, alert.subject) if status is not None and alert.state == "raised" else 0
+    until = (
+        silenced_until(status, alert.alert, alert.subject)
+        if status is not None and alert.state == "raised"
+        else 0
+    )
     state = f"silenced until {_clock(until)}" if until > time.time() else alert.state
-    return _clock(received.time), state, alert.severity, alert.alert, alert.subject, alert.reason, alert.suggestion
+    return (
+        _clock(received.time),
+        state,
+        alert.severity,
+        alert.alert,
+        alert.subject,
+        alert.reason,
+        alert.suggestion,
+    )
 
 
 def _clock(at: float) -> str:

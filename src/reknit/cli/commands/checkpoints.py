@@ -22,7 +22,14 @@ from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN, Listed, Manifest, list_manifests, parse_directory
+from reknit.checkpoint.manifest import (
+    MANIFEST,
+    PIN,
+    Listed,
+    Manifest,
+    list_manifests,
+    parse_directory,
+)
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry
@@ -30,7 +37,12 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
-from reknit.deploy.job_reader import local_job_directory, needs_broker_lookup, open_active_job, open_job
+from reknit.deploy.job_reader import (
+    local_job_directory,
+    needs_broker_lookup,
+    open_active_job,
+    open_job,
+)
 from reknit.events import JobSubmitted
 from reknit.job.status import requests
 
@@ -44,26 +56,35 @@ CheckpointArgument = Annotated[
     str,
     typer.Argument(
         metavar="[CHECKPOINT]",
-        help="The checkpoint's ID or step (see `reknit checkpoints ls`), its directory, or `latest` for the latest "
-        "valid checkpoint.",
+        help=(
+            "The checkpoint's ID or step (see `reknit checkpoints ls`), its directory, or "
+            "`latest` for the latest valid checkpoint."
+        ),
         show_default=False,
     ),
 ]
 CheckpointDirFlag = Annotated[
     str | None,
     typer.Option(
-        "--checkpoint-dir", metavar="DIR", help="Checkpoint directory. Default: the directory that the job used."
+        "--checkpoint-dir",
+        metavar="DIR",
+        help="Checkpoint directory. Default: the directory that the job used.",
     ),
 ]
 
 group = typer.Typer(
-    no_args_is_help=True, help="List, save, inspect, export, pin and remove checkpoints.", rich_markup_mode=None
+    no_args_is_help=True,
+    help="List, save, inspect, export, pin and remove checkpoints.",
+    rich_markup_mode=None,
 )
 app.add_typer(group, name="checkpoints")
 
 
 def read_selected(reference: str, read: Callable[[Path], T], place: Finder) -> T:
-    """Find the checkpoint that the user named and load it with `read`. Warn if newer checkpoints were skipped."""
+    """Find the checkpoint that the user named and load it with `read`.
+
+    Warn if newer checkpoints were skipped.
+    """
     found, skipped = find(reference, read, place)
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
@@ -72,10 +93,14 @@ def read_selected(reference: str, read: Callable[[Path], T], place: Finder) -> T
 
 def locate_checkpoints(settings: Settings) -> JobLocation:
     """Return the checkpoint directory or object store URL of the selected job, and the job's name."""
-    name, where = settings.job.job, settings.checkpoint.checkpoint_dir
-    if not (name and where):  # With both values given, the job does not need to be known on this machine.
+    name = settings.job.job
+    where = settings.checkpoint.checkpoint_dir
+    # With both values given, the job does not need to be known on this machine.
+    if not (name and where):
         name, known = (
-            asyncio.run(_locate_via_broker(settings)) if needs_broker_lookup(settings) else _locate_locally(settings)
+            asyncio.run(_locate_via_broker(settings))
+            if needs_broker_lookup(settings)
+            else _locate_locally(settings)
         )
         where = where or known
     return where if is_address(where) else str(Path(where).expanduser().absolute()), name
@@ -84,7 +109,8 @@ def locate_checkpoints(settings: Settings) -> JobLocation:
 def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | None]:
     """Add the flags `--job`, `--nats` and `--checkpoint-dir` to a `reknit checkpoints` command.
 
-    The command's first argument becomes a function that returns the selected job's checkpoint directory and name.
+    The command's first argument becomes a function that returns the selected job's checkpoint
+    directory and name.
     """
     flags = {"job": options.JobFlag, "nats": options.NatsFlag, "checkpoint_dir": CheckpointDirFlag}
 
@@ -94,8 +120,13 @@ def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | N
         return function(lambda: locate_checkpoints(options.settings(**selection)), **given)
 
     signature = inspect.signature(function, eval_str=True)
-    more = [inspect.Parameter(n, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=k) for n, k in flags.items()]
-    wrapper.__signature__ = signature.replace(parameters=[*list(signature.parameters.values())[1:], *more])  # type: ignore[attr-defined]
+    more = [
+        inspect.Parameter(n, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=k)
+        for n, k in flags.items()
+    ]
+    wrapper.__signature__ = signature.replace(
+        parameters=[*list(signature.parameters.values())[1:], *more]
+    )  # type: ignore[attr-defined]
     return wrapper
 
 
@@ -117,7 +148,9 @@ async def _locate_via_broker(settings: Settings) -> tuple[str, str]:
 def ls(
     place: Finder,
     *,
-    check: Annotated[bool, typer.Option("--verify", help="Read every file and check its hash.")] = False,
+    check: Annotated[
+        bool, typer.Option("--verify", help="Read every file and check its hash.")
+    ] = False,
     as_json: options.JsonFlag = False,
 ) -> int:
     """List a job's checkpoints, latest first.
@@ -152,11 +185,14 @@ async def _request(settings: Settings) -> None:
     async with open_active_job(settings) as (reader, status, _liveness):
         request = requests.checkpoint(status, "reknit checkpoints save")
         await reader.bus.publish(reader.job, request)
-        output.note(f"requested a checkpoint of job {reader.job} at step {request.at_step} or later")
+        output.note(
+            f"requested a checkpoint of job {reader.job} at step {request.at_step} or later"
+        )
 
 
 def _row(listed: Listed, before_spikes: set[str], *, check: bool) -> dict[str, Any]:
-    manifest, problem = listed.manifest, listed.problem
+    manifest = listed.manifest
+    problem = listed.problem
     state = "damaged" if problem else "committed"
     if listed.is_abandoned:
         state = "abandoned"
@@ -204,7 +240,9 @@ def _cell(row: dict[str, Any], column: str) -> str:
 @group.command()
 @command_handler
 @with_job_flags
-def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False) -> None:
+def show(
+    place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False
+) -> None:
     """Show a checkpoint's run, step and contents.
 
     The tensor data is not read.
@@ -220,7 +258,8 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
     rows: list[dict[str, Any]] = [
         {
             "object": name,
-            "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.
+            # The shards of a tensor share its path.
+            "tensors": len({entry.path for entry in entries}),
             "elements": sum(math.prod(entry.shape) for entry in entries),
             "types": sorted({entry.dtype for entry in entries}),
             "bytes": sum(entry.size for entry in entries),
@@ -228,22 +267,33 @@ def show(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: opt
         for name, entries in objects.items()
     ]
     if as_json:
-        tensors = [{"name": one.path, "type": one.dtype, "shape": one.shape} for one in index.layout.entries]
+        tensors = [
+            {"name": one.path, "type": one.dtype, "shape": one.shape}
+            for one in index.layout.entries
+        ]
         output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
         return
     taken = time.strftime("%F %T", time.localtime(manifest.created))
-    output.data(f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}")
+    output.data(
+        f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}"
+    )
     progress = format_count(manifest.step, "step")
     if not manifest.has_parts:  # The manifests of restart mode do not record the epoch.
         progress += f" and {format_count(manifest.epoch, 'full epoch')}"
     output.data(f"{progress} completed" + ("" if manifest.finite else "; contains NaN or Inf"))
     columns = ("object", "tensors", "elements", "types", "size")
-    cells = [(*list(row.values())[:3], ", ".join(row["types"]), format_bytes(row["bytes"])) for row in rows]
+    cells = [
+        (*list(row.values())[:3], ", ".join(row["types"]), format_bytes(row["bytes"]))
+        for row in rows
+    ]
     output.table(columns, cells)
 
 
 def _object_name(path: str) -> str:
-    """Return the row of `show` that counts a tensor. Saved gradients have their own row, such as `model.grad`."""
+    """Return the row of `show` that counts a tensor.
+
+    Saved gradients have their own row, such as `model.grad`.
+    """
     name, *keys = path.partition(" ")[0].split(".")
     is_gradient = bool(keys) and keys[0] in ("grad", "sparse_grad")
     return f"{name}.{keys[0]}" if is_gradient else name
@@ -252,7 +302,9 @@ def _object_name(path: str) -> str:
 @group.command()
 @command_handler
 @with_job_flags
-def verify(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False) -> int:
+def verify(
+    place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False
+) -> int:
     """Check the hash of every file in a checkpoint.
 
     Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
@@ -263,16 +315,23 @@ def verify(place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: o
     if as_json:
         output.document(_manifest_fields(found))
     else:
-        output.data(f"{found.checkpoint}: {len(found.files)} files, {format_bytes(found.bytes)}, all hashes match")
+        output.data(
+            f"{found.checkpoint}: {len(found.files)} files, {format_bytes(found.bytes)}, all "
+            "hashes match"
+        )
     return 1 if skipped else 0
 
 
 def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
-    index, *chunks = ({**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files)
+    index, *chunks = (
+        {**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files
+    )
     return {**msgspec.structs.asdict(manifest), "index": index, "chunks": chunks}
 
 
-_TOKENIZER_NOTE = "checkpoints do not include the tokenizer; add it with tokenizer.save_pretrained({!r})"
+_TOKENIZER_NOTE = (
+    "checkpoints do not include the tokenizer; add it with tokenizer.save_pretrained({!r})"
+)
 
 
 @group.command()
@@ -293,7 +352,9 @@ def export(
     form: Annotated[
         str | None,
         typer.Option(
-            "--format", metavar="safetensors|pt|hf|dcp", help="Output format. Default: inferred from the path of --to."
+            "--format",
+            metavar="safetensors|pt|hf|dcp",
+            help="Output format. Default: inferred from the path of --to.",
         ),
     ] = None,
     what: Annotated[
@@ -301,7 +362,10 @@ def export(
         typer.Option(
             "--what",
             metavar="NAME|all",
-            help="Name of the tracked model to export. `all` also exports optimizers and other state.",
+            help=(
+                "Name of the tracked model to export. `all` also exports optimizers and other "
+                "state."
+            ),
         ),
     ] = "model",
     as_json: options.JsonFlag = False,
@@ -310,11 +374,16 @@ def export(
     from reknit.checkpoint.formats import export as formats
 
     known = formats.infer_format(to, form, what)
-    written = formats.export(read_selected(checkpoint, lambda path: formats.read(path, what), place), to, known, what)
+    written = formats.export(
+        read_selected(checkpoint, lambda path: formats.read(path, what), place), to, known, what
+    )
     if as_json:
         output.document(written)
         return
-    output.note(f"exported {written.what} at step {written.step} to {written.path} (checkpoint {written.checkpoint})")
+    output.note(
+        f"exported {written.what} at step {written.step} to {written.path} (checkpoint "
+        f"{written.checkpoint})"
+    )
     if not written.finite:
         output.warn("the exported weights contain NaN or Inf; try an earlier checkpoint")
     if written.left_out:
@@ -338,8 +407,8 @@ def diff(
 ) -> int:
     """Compare two checkpoints or weights files bitwise.
 
-    Exits with code 1 if they differ. Both are loaded into memory. For a weights file, only the model's weights are
-    compared.
+    Exits with code 1 if they differ. Both are loaded into memory. For a weights file, only the
+    model's weights are compared.
     """
     from reknit.checkpoint.formats.compare import compare, select_comparable
 
@@ -353,7 +422,9 @@ def diff(
         output.table(columns, map(_difference_row, differences))
     if not as_json:
         output.note(
-            f"{len(differences)} of {format_count(total, 'tensor')} and values differ" if differences else "equal"
+            f"{len(differences)} of {format_count(total, 'tensor')} and values differ"
+            if differences
+            else "equal"
         )
     return 1 if differences else 0
 
@@ -361,7 +432,14 @@ def diff(
 def _difference_row(one: Difference) -> tuple[str, ...]:
     if not one.changed:  # The entry is not a tensor, or the tensors cannot be compared elementwise.
         return one.name, one.a or "-", one.b or "-", "", "", ""
-    return one.name, one.a, "=", f"{one.changed} of {one.elements}", f"{one.largest:.3g}", f"{one.relative:.3g}"
+    return (
+        one.name,
+        one.a,
+        "=",
+        f"{one.changed} of {one.elements}",
+        f"{one.largest:.3g}",
+        f"{one.relative:.3g}",
+    )
 
 
 def _state(reference: str, place: Finder) -> Any:
@@ -370,7 +448,11 @@ def _state(reference: str, place: Finder) -> Any:
     from reknit.checkpoint.formats.weight_files import weight_files
     from reknit.checkpoint.restore import read_checkpoint
 
-    if Path(reference).exists() and not reference.isdecimal() and (found := weight_files(reference)).form != "reknit":
+    if (
+        Path(reference).exists()
+        and not reference.isdecimal()
+        and (found := weight_files(reference)).form != "reknit"
+    ):
         return read_weights(found)
     state, left_out = state_dicts(read_selected(reference, read_checkpoint, place))
     for reason in left_out:
@@ -402,7 +484,9 @@ def _set_pinned(reference: str, place: Finder, *, pinned: bool) -> None:
         (found.path / PIN).write_bytes(b"")
         if not (found.path / MANIFEST).exists():
             (found.path / PIN).unlink(missing_ok=True)
-            raise UsageError(f"cannot pin {found.manifest.checkpoint}: the checkpoint has just been deleted")
+            raise UsageError(
+                f"cannot pin {found.manifest.checkpoint}: the checkpoint has just been deleted"
+            )
     else:
         (found.path / PIN).unlink(missing_ok=True)
     if isinstance(found.path, Path):
@@ -420,7 +504,9 @@ def rm(
     *,
     last: Annotated[
         bool,
-        typer.Option("--last", help="Delete the checkpoint even if its run cannot resume without it."),
+        typer.Option(
+            "--last", help="Delete the checkpoint even if its run cannot resume without it."
+        ),
     ] = False,
 ) -> None:
     """Delete a checkpoint, even a damaged one.

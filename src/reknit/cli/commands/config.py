@@ -13,7 +13,9 @@ from reknit.cli.app import app, command_handler
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import env_names, masked, modes_of
 
-group = typer.Typer(no_args_is_help=True, help="Show the settings and where they come from.", rich_markup_mode=None)
+group = typer.Typer(
+    no_args_is_help=True, help="Show the settings and where they come from.", rich_markup_mode=None
+)
 app.add_typer(group, name="config")
 
 
@@ -27,12 +29,15 @@ def show(*, as_json: options.JsonFlag = False) -> None:
     settings = options.settings()
     for variable, suggestion in unknown_env(os.environ):
         output.warn(
-            f"unknown environment variable {variable}" + (f"; did you mean {suggestion}?" if suggestion else "")
+            f"unknown environment variable {variable}"
+            + (f"; did you mean {suggestion}?" if suggestion else "")
         )
     rows: list[dict[str, Any]] = [
         {
             "name": name,
-            "value": masked(name, value if isinstance(value, int | float | str | bool) else str(value)),
+            "value": masked(
+                name, value if isinstance(value, int | float | str | bool) else str(value)
+            ),
             "source": source,
             "modes": list(modes_of(name)),
             "environment": list(env_names(name)),
@@ -45,7 +50,10 @@ def show(*, as_json: options.JsonFlag = False) -> None:
         return
     output.table(
         ("setting", "value", "source", "modes", "description"),
-        [(r["name"], _shown(r["value"]), r["source"], ", ".join(r["modes"]), r["meaning"]) for r in rows],
+        [
+            (r["name"], _shown(r["value"]), r["source"], ", ".join(r["modes"]), r["meaning"])
+            for r in rows
+        ],
     )
 
 

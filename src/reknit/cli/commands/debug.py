@@ -20,7 +20,9 @@ from reknit.events import ChaosRequested
 _TARGETS = ("weights", "moments", "result")
 
 group = typer.Typer(no_args_is_help=True, help="Inject faults into a job.", rich_markup_mode=None)
-chaos = typer.Typer(no_args_is_help=True, help="Inject a fault into a running job.", rich_markup_mode=None)
+chaos = typer.Typer(
+    no_args_is_help=True, help="Inject a fault into a running job.", rich_markup_mode=None
+)
 app.add_typer(group, name="debug")
 group.add_typer(chaos, name="chaos")
 
@@ -32,7 +34,11 @@ def flip_bit(
     worker: Annotated[
         str,
         typer.Option(
-            "--worker", "-w", metavar="WORKER", help="Name of the worker in which to flip the bit.", show_default=False
+            "--worker",
+            "-w",
+            metavar="WORKER",
+            help="Name of the worker in which to flip the bit.",
+            show_default=False,
         ),
     ],
     at_step: Annotated[
@@ -49,7 +55,10 @@ def flip_bit(
         typer.Option(
             "--target",
             metavar="weights|moments|result",
-            help="Tensors to corrupt: the model weights, the optimizer's moments, or the next all-reduce result.",
+            help=(
+                "Tensors to corrupt: the model weights, the optimizer's moments, or the next "
+                "all-reduce result."
+            ),
         ),
     ] = "weights",
     bit: Annotated[
@@ -58,7 +67,10 @@ def flip_bit(
             "--bit",
             metavar="N",
             parser=options.value(OptionalIndex),
-            help="Index of the bit to flip within the tensors of --target. With -1, the worker selects a bit.",
+            help=(
+                "Index of the bit to flip within the tensors of --target. With -1, the worker "
+                "selects a bit."
+            ),
         ),
     ] = -1,
     job: options.JobFlag = None,
@@ -66,11 +78,13 @@ def flip_bit(
 ) -> None:
     """Flip one bit in a worker's memory.
 
-    The target is the weights, the optimizer's moments, or the next all-reduce result. The job must have been started
-    with --allow-chaos.
+    The target is the weights, the optimizer's moments, or the next all-reduce result. The job must
+    have been started with --allow-chaos.
     """
     if target not in _TARGETS:
-        raise UsageError(f"invalid --target {target!r}", hint=did_you_mean(target, _TARGETS, "valid targets"))
+        raise UsageError(
+            f"invalid --target {target!r}", hint=did_you_mean(target, _TARGETS, "valid targets")
+        )
     request = ChaosRequested(
         worker=worker,
         fault="flip-bit",
@@ -94,4 +108,6 @@ async def _inject(settings: Settings, request: ChaosRequested) -> None:
             raise UsageError(f"job {reader.job!r} has no worker {request.worker!r}", hint=hint)
         await reader.bus.publish(reader.job, request)
         when = f"in step {request.at_step} or later" if request.at_step >= 0 else "now"
-        output.note(f"requested a bit flip in the {request.target} of worker {request.worker} {when}")
+        output.note(
+            f"requested a bit flip in the {request.target} of worker {request.worker} {when}"
+        )

@@ -21,5 +21,8 @@ def doctor(*, as_json: options.JsonFlag = False) -> int:
     if as_json:
         output.document([dataclasses.asdict(finding) for finding in findings])
     else:
-        output.table(("state", "check", "result", "suggestion"), [(f.state, f.what, f.found, f.todo) for f in findings])
+        output.table(
+            ("state", "check", "result", "suggestion"),
+            [(f.state, f.what, f.found, f.todo) for f in findings],
+        )
     return 1 if any(f.state == "fail" for f in findings) else 0

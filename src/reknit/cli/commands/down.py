@@ -28,11 +28,13 @@ def down(
             help="Seconds to wait before the remaining processes are killed.",
         ),
     ] = GRACE,
-    force: Annotated[bool, typer.Option("--force", help="Stop the broker even if jobs are running on it.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Stop the broker even if jobs are running on it.")
+    ] = False,
 ) -> int:
     """Stop the broker and services started by `reknit up`.
 
-    If jobs are running, the command lists them and stops nothing. The event logs of the jobs are kept and
-    remain readable.
+    If jobs are running, the command lists them and stops nothing. The event logs of the jobs are
+    kept and remain readable.
     """
     return shared_control_plane.stop(Home.at(options.settings().control.home), within, force=force)

@@ -19,24 +19,33 @@ from reknit.job.status import requests
 @command_handler
 def drain(
     target: Annotated[
-        str, typer.Argument(metavar="TARGET", help="Name of the node or worker to remove.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="TARGET", help="Name of the node or worker to remove.", show_default=False
+        ),
     ],
     *,
     replace: Annotated[
         bool,
         typer.Option(
             "--replace",
-            help="Start a replacement worker, and keep the old worker running until the replacement has joined.",
+            help=(
+                "Start a replacement worker, and keep the old worker running until the "
+                "replacement has joined."
+            ),
         ),
     ] = False,
-    reason: Annotated[str, typer.Option("--reason", help="Reason to record in the event log.")] = "",
+    reason: Annotated[
+        str, typer.Option("--reason", help="Reason to record in the event log.")
+    ] = "",
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
 ) -> None:
     """Gracefully remove a node or worker from a job.
 
-    The target leaves after the current step, so nothing is recomputed. The last worker cannot be drained; use `reknit
-    stop` instead. Draining the last node saves a final checkpoint and stops training.
+    The target leaves after the current step, so nothing is recomputed. The last worker cannot be
+    drained; use `reknit stop` instead. Draining the last node saves a final checkpoint and stops
+    training.
     """
     asyncio.run(_drain(options.settings(job=job, nats=nats), target, reason, replace=replace))
 

@@ -31,19 +31,25 @@ def events(
     *,
     job: options.JobFlag = None,
     nats: options.NatsFlag = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until the job finishes.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Print new events until the job finishes.")
+    ] = False,
     area: Annotated[
         list[str] | None,
         typer.Option(
             "--area",
             metavar="AREA",
-            help="Show only events of this category, such as worker or checkpoint; can be repeated.",
+            help=(
+                "Show only events of this category, such as worker or checkpoint; can be repeated."
+            ),
         ),
     ] = None,
     since: Annotated[
         str | None,
         typer.Option(
-            "--since", metavar="WHEN", help="Start at a time in the past (10m, 2h, 1d) or at a sequence number (#120)."
+            "--since",
+            metavar="WHEN",
+            help="Start at a time in the past (10m, 2h, 1d) or at a sequence number (#120).",
         ),
     ] = None,
     as_json: options.JsonLinesFlag = False,
@@ -69,8 +75,13 @@ def events(
         output.document(rows)
 
 
-async def for_each_event(settings: Settings, show: Show, *, areas: Sequence[str] | None, follow: bool) -> None:
-    """Call `show` for each event of a job. With `follow`, also wait for new events until the job finishes."""
+async def for_each_event(
+    settings: Settings, show: Show, *, areas: Sequence[str] | None, follow: bool
+) -> None:
+    """Call `show` for each event of a job.
+
+    With `follow`, also wait for new events until the job finishes.
+    """
     async with open_job(settings) as reader:
         if follow and reader.live:
             await _follow(reader, show, areas)
@@ -93,7 +104,9 @@ async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) ->
         if state["live"] and state["over"]:
             over.set()
 
-    await reader.bus.follow(on_event, job=reader.job, areas=None if areas is None else sorted({*areas, "job"}))
+    await reader.bus.follow(
+        on_event, job=reader.job, areas=None if areas is None else sorted({*areas, "job"})
+    )
     state["live"] = True
     if not state["over"]:
         await over.wait()
@@ -113,7 +126,9 @@ def row_of(received: Received) -> dict[str, Any]:
 
 def line_of(received: Received) -> str:
     """Format an event as one line: sequence number, time, type, publisher and non-empty fields."""
-    clock = time.strftime("%T", time.localtime(received.time)) + f".{int(received.time % 1 * 1000):03d}"
+    clock = (
+        time.strftime("%T", time.localtime(received.time)) + f".{int(received.time % 1 * 1000):03d}"
+    )
     kind = kind_of(received.event)
     return f"{received.seq:>6}  {clock}  {kind:<21} {received.source:<16} {_fields(received.event)}".rstrip()
 
@@ -123,7 +138,11 @@ def _fields(event: Event) -> str:
     empty_values = {"", 0, None, -1}  # This set also matches False and 0.0.
     parts = []
     for name, value in plain.items():
-        if name == "kind" or value in ([], {}) or (not isinstance(value, list | dict) and value in empty_values):
+        if (
+            name == "kind"
+            or value in ([], {})
+            or (not isinstance(value, list | dict) and value in empty_values)
+        ):
             continue
         parts.append(f"{name}={_short(name, value)}")
     return " ".join(parts)
@@ -155,7 +174,9 @@ def _areas(requested: list[str] | None) -> list[str] | None:
     areas = [name for part in requested for name in part.split(",")]
     for name in areas:
         if name not in known:
-            raise UsageError(f"unknown event area {name!r}", hint=did_you_mean(name, known, "areas"))
+            raise UsageError(
+                f"unknown event area {name!r}", hint=did_you_mean(name, known, "areas")
+            )
     return areas
 
 

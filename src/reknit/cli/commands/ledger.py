@@ -19,7 +19,9 @@ from reknit.job.ledger import exactly_once
 from reknit.job.ledger.committed_steps import StepHistory
 from reknit.job.ledger.sample_lookup import SampleUse, find_uses
 
-group = typer.Typer(no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None)
+group = typer.Typer(
+    no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None
+)
 app.add_typer(group, name="ledger")
 
 
@@ -35,7 +37,9 @@ class Steps:
 
 @group.command("verify")
 @command_handler
-def verify(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> int:
+def verify(
+    *, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False
+) -> int:
     """Verify that each sample was used once per epoch.
 
     The check reads the job's event log, and exits with code 1 if it fails.
@@ -63,7 +67,9 @@ def show(
             help="Show only the steps and workers that used the sample with this dataset index.",
         ),
     ] = None,
-    as_lines: Annotated[bool, typer.Option("--jsonl", help="Print one JSON object per line.")] = False,
+    as_lines: Annotated[
+        bool, typer.Option("--jsonl", help="Print one JSON object per line.")
+    ] = False,
 ) -> None:
     """Show which worker computed each micro-batch.
 
@@ -71,14 +77,21 @@ def show(
     """
     line = _read_ledger(options.settings(job=job, nats=nats))
     if line is None:
-        raise UsageError("the job's event log contains no run", hint="try again after the run has started")
+        raise UsageError(
+            "the job's event log contains no run", hint="try again after the run has started"
+        )
     found: list[Any] = _steps(line) if sample is None else list(find_uses(line, sample))
     if as_lines:
         for row in found:
             output.line(row)
     elif sample is None:
-        owners = (", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in row.ranges) for row in found)
-        rows = ((f"{row.first}..{row.last}", row.generation, slots) for row, slots in zip(found, owners, strict=True))
+        owners = (
+            ", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in row.ranges) for row in found
+        )
+        rows = (
+            (f"{row.first}..{row.last}", row.generation, slots)
+            for row, slots in zip(found, owners, strict=True)
+        )
         output.table(("steps", "generation", "slots"), rows)
     else:
         output.table(("epoch", "step", "slot", "worker", "run"), (_cells(use) for use in found))
@@ -89,7 +102,9 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
 
     async def read(reader: JobReader) -> StepHistory | None:
         # Reading a long event log takes minutes, so the deadline allows for reconnects.
-        log = functools.partial(reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0)
+        log = functools.partial(
+            reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0
+        )
         return (await exactly_once.read(log)).line()
 
     line = read_job(settings, read)
@@ -108,7 +123,10 @@ def _steps(line: StepHistory) -> list[Steps]:
             span.first,
             span.end - 1,
             span.generation,
-            [Range(worker=worker, first=first, end=end) for worker, first, end in line.known_owners[span.owner]],
+            [
+                Range(worker=worker, first=first, end=end)
+                for worker, first, end in line.known_owners[span.owner]
+            ],
         )
         for span in line.spans
     ]

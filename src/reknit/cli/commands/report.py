@@ -23,11 +23,13 @@ _WIDTH = 100
 
 @app.command()
 @command_handler
-def report(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
+def report(
+    *, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False
+) -> None:
     """Show a job's goodput and what its failures have cost.
 
-    The goodput is the share of the wall time in which the job trained steps that it did not have to repeat. The report
-    covers a running or finished job, and the earlier runs that it has resumed.
+    The goodput is the share of the wall time in which the job trained steps that it did not have to
+    repeat. The report covers a running or finished job, and the earlier runs that it has resumed.
     """
     summary = read_job(options.settings(job=job, nats=nats), _read)
     if as_json:
@@ -39,9 +41,15 @@ def report(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_jso
 async def _read(reader: JobReader) -> dict[str, Any]:
     timeline, status = await read_timeline(reader.bus, reader.job)
     if status.spec is None:
-        raise UsageError(f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py")
+        raise UsageError(
+            f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py"
+        )
     status, liveness = await with_heartbeats(reader, status)
-    summary = summarize(timeline, status, time.monotonic() + reader.bus.ahead if liveness.state == "running" else None)
+    summary = summarize(
+        timeline,
+        status,
+        time.monotonic() + reader.bus.ahead if liveness.state == "running" else None,
+    )
     replacement = displayed_state(status, liveness)
     return summary if replacement is None else summary | {"state": replacement[0]}
 
@@ -49,7 +57,10 @@ async def _read(reader: JobReader) -> dict[str, Any]:
 def _show(summary: dict[str, Any]) -> None:
     runs = f", {len(summary['runs'])} runs" if len(summary["runs"]) > 1 else ""
     output.data(f"job      {summary['job']}  ({summary['state']}, {summary['mode']} mode{runs})")
-    output.data(f"time     {format_duration(summary['wall_seconds'])} since {_format_time(summary['started'])}")
+    output.data(
+        f"time     {format_duration(summary['wall_seconds'])} since "
+        f"{_format_time(summary['started'])}"
+    )
     output.data(f"goodput  {explain_goodput(summary)}")
     at_least = "at least " if summary["goodput_is_upper_bound"] else ""
     if summary["goodput"] is not None:
@@ -64,7 +75,10 @@ def _show(summary: dict[str, Any]) -> None:
         _show_incident(incident, at_least)
     if summary["nodes"]:
         output.data("")
-        nodes = [(one["node"], one["failures"], at_least + format_duration(one["seconds"])) for one in summary["nodes"]]
+        nodes = [
+            (one["node"], one["failures"], at_least + format_duration(one["seconds"]))
+            for one in summary["nodes"]
+        ]
         output.table(("node", "failures", "lost time"), nodes)
     if summary["advice"]:
         output.data("")
@@ -80,7 +94,12 @@ def _phase_row(phase: dict[str, Any], *, is_upper_bound: bool) -> tuple[str, str
 
 
 def _show_incident(incident: dict[str, Any], bound: str) -> None:
-    facts = [f"{bound}{format_duration(incident['seconds'])} lost{' so far' if incident['ongoing'] else ''}"]
+    facts = [
+        (
+            f"{bound}{format_duration(incident['seconds'])} "
+            f"lost{' so far' if incident['ongoing'] else ''}"
+        )
+    ]
     if incident["repeated_steps"] is not None:
         facts.append(format_count(incident["repeated_steps"], "repeated step"))
     if incident["resume"] is not None:
@@ -88,19 +107,28 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
     if incident["compared_steps"]:
         facts.append(format_count(incident["compared_steps"], "compared step"))
     node = f" (node {incident['node']})" if incident["node"] else ""
-    title = f"incident {incident['number']} at {_format_time(incident['started'])}: {incident['kind']}{node}"
+    title = (
+        f"incident {incident['number']} at {_format_time(incident['started'])}: "
+        f"{incident['kind']}{node}"
+    )
     output.data(f"{title}, {', '.join(facts)}")
     output.data(_wrap(incident["cause"], "  cause: "))
     seconds: dict[str, float] = {}
     for phase in incident["phases"]:
         seconds[phase["label"]] = seconds.get(phase["label"], 0.0) + phase["seconds"]
-    if shown := [f"{label} {format_duration(value)}" for label, value in seconds.items() if value >= _LEAST_SECONDS]:
+    if shown := [
+        f"{label} {format_duration(value)}"
+        for label, value in seconds.items()
+        if value >= _LEAST_SECONDS
+    ]:
         output.data(_wrap(", ".join(shown), "  "))
 
 
 def _wrap(text: str, prefix: str) -> str:
     indent = " " * len(prefix)
-    return textwrap.fill(text, _WIDTH, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False)
+    return textwrap.fill(
+        text, _WIDTH, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False
+    )
 
 
 def _format_time(unix_time: float) -> str:

@@ -45,12 +45,20 @@ def restart(
             "--rollback-to",
             metavar="STEP",
             parser=options.value(PositiveInt),
-            help="Continue from the checkpoint of this step, and abandon all later ones. See `reknit checkpoints ls`.",
+            help=(
+                "Continue from the checkpoint of this step, and abandon all later ones. See "
+                "`reknit checkpoints ls`."
+            ),
         ),
     ] = None,
     skip_steps: Annotated[
         str | None,
-        typer.Option("--skip-steps", metavar="STEPS", parser=options.value(Steps), help=get_help_text("skip_steps")),
+        typer.Option(
+            "--skip-steps",
+            metavar="STEPS",
+            parser=options.value(Steps),
+            help=get_help_text("skip_steps"),
+        ),
     ] = None,
     wait: Annotated[
         float,
@@ -58,7 +66,10 @@ def restart(
             "--wait",
             metavar="SECONDS",
             parser=options.value(NonNegativeFloat),
-            help="Seconds to wait until the new ranks have started and applied the options. 0 returns immediately.",
+            help=(
+                "Seconds to wait until the new ranks have started and applied the options. 0 "
+                "returns immediately."
+            ),
         ),
     ] = 1800.0,
     job: options.JobFlag = None,
@@ -66,10 +77,15 @@ def restart(
 ) -> None:
     """Restart a job's ranks with the current code, or roll back.
 
-    A script with reknit.State saves first, and repeats no step unless --rollback-to is given. Any other script receives
-    SIGTERM and starts again. The restart does not count toward --max-restarts. Ring mode does not support this command.
+    A script with reknit.State saves first, and repeats no step unless --rollback-to is given. Any
+    other script receives SIGTERM and starts again. The restart does not count toward
+    --max-restarts. Ring mode does not support this command.
     """
-    asyncio.run(_restart(options.settings(job=job, nats=nats), create_request(rollback_to, skip_steps), wait))
+    asyncio.run(
+        _restart(
+            options.settings(job=job, nats=nats), create_request(rollback_to, skip_steps), wait
+        )
+    )
 
 
 async def _restart(settings: Settings, request: HistoryRequest | None, wait: float) -> None:
@@ -80,14 +96,18 @@ async def _restart(settings: Settings, request: HistoryRequest | None, wait: flo
         if request is not None and request.rollback_to is not None:
             await in_thread(_check_target, status.spec, reader.job, request.rollback_to)
         events: asyncio.Queue[Event] = asyncio.Queue()
-        await reader.bus.follow(lambda one: events.put_nowait(one.event), job=reader.job, areas=["job", "world"])
+        await reader.bus.follow(
+            lambda one: events.put_nowait(one.event), job=reader.job, areas=["job", "world"]
+        )
         await reader.bus.publish(reader.job, event)
         output.note(f"requested that job {reader.job} restart its ranks")
         if not wait:
             return
         generation = 0 if status.world is None else status.world.generation
         try:
-            output.note(await asyncio.wait_for(_outcome(reader.job, event, generation, events), wait))
+            output.note(
+                await asyncio.wait_for(_outcome(reader.job, event, generation, events), wait)
+            )
         except TimeoutError:
             raise ControlPlaneUnreachable(
                 f"job {reader.job} has not completed the request within {wait:g} s",
@@ -96,29 +116,40 @@ async def _restart(settings: Settings, request: HistoryRequest | None, wait: flo
 
 
 def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
-    """Refuse a wrong step without a restart. If this machine does not see the checkpoints, the ranks check it."""
+    """Refuse a wrong step without a restart.
+
+    If this machine does not see the checkpoints, the ranks check it.
+    """
     with contextlib.suppress(StoreUnreachable, OSError):
         listed = list_within(spec.checkpoint_dir, job)
         usable = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
-        # The run's mark distinguishes its empty directory from one that is not mounted on this machine.
+        # The run's mark distinguishes its empty directory from one that is not mounted on this
+        # machine.
         if usable or RunRecords.of(spec, job).is_marked(spec.run):
             rollback_target(usable, step)
 
 
-async def _outcome(job: str, restart: JobRestartRequested, generation: int, events: asyncio.Queue[Event]) -> str:
+async def _outcome(
+    job: str, restart: JobRestartRequested, generation: int, events: asyncio.Queue[Event]
+) -> str:
     """Wait until a request that was made in `generation` has taken effect, and return a message for the user."""
     request = restart.request
     while True:
         match event := await events.get():
-            case WorldChanged(run=restart.run, status="running") if request is None and event.generation > generation:
+            case WorldChanged(run=restart.run, status="running") if (
+                request is None and event.generation > generation
+            ):
                 return event.reason
             case HistoryChanged() if event.request == request:
                 return history.describe_change(event)
             case HistoryChangeRefused() if event.request == request:
-                raise UsageError(f"the ranks {event.reason}", hint="the job continues from its latest state")
+                raise UsageError(
+                    f"the ranks {event.reason}", hint="the job continues from its latest state"
+                )
             case JobFinished(run=restart.run):
                 flags = "" if request is None else f" with {history.format_flags(request)}"
                 raise RunFailed(
-                    f"job {job} has {event.outcome} before it completed the request: {event.reason}",
+                    f"job {job} has {event.outcome} before it completed the request: "
+                    f"{event.reason}",
                     hint=f"repeat its `reknit run --job {job} …` command{flags}",
                 )

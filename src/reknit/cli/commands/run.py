@@ -15,11 +15,16 @@ from reknit.config.settings import Settings
 
 @app.command(
     cls=SectionedCommand,
-    context_settings={"allow_interspersed_args": False, "token_normalize_func": torchrun_flags.full_name},
+    context_settings={
+        "allow_interspersed_args": False,
+        "token_normalize_func": torchrun_flags.full_name,
+    },
     options_metavar="[OPTIONS]",
-    epilog="Options outside the sections for one mode apply to both modes. Restart mode accepts all flags and PET_* "
-    "variables of torchrun, including those not listed here. Every setting is also read from REKNIT_<NAME> and "
-    "reknit.toml: see `reknit config show`.",
+    epilog=(
+        "Options outside the sections for one mode apply to both modes. Restart mode accepts all "
+        "flags and PET_* variables of torchrun, including those not listed here. Every setting "
+        "is also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`."
+    ),
 )
 @command_handler
 @options.with_settings
@@ -27,20 +32,27 @@ def run(
     settings: Settings,
     *,
     script: Annotated[
-        str, typer.Argument(metavar="SCRIPT", help="Training script, or a module name with -m.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="SCRIPT", help="Training script, or a module name with -m.", show_default=False
+        ),
     ],
     args: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ARGS", help="Arguments that are passed to the script unchanged.", show_default=False),
+        typer.Argument(
+            metavar="ARGS",
+            help="Arguments that are passed to the script unchanged.",
+            show_default=False,
+        ),
     ] = None,
 ) -> int:
     """Run a training script, like torchrun.
 
-    Starts a job, or joins the running job of the same name as another node. A broker and the services are started for
-    the job, unless `reknit up` or --nats provides them.
+    Starts a job, or joins the running job of the same name as another node. A broker and the
+    services are started for the job, unless `reknit up` or --nats provides them.
 
-    Ctrl-C stops the job gracefully, or drains this node if other nodes continue. A second Ctrl-C kills all processes
-    that this command started.
+    Ctrl-C stops the job gracefully, or drains this node if other nodes continue. A second Ctrl-C
+    kills all processes that this command started.
     """
     from reknit.launcher.launcher import run_node
 

@@ -27,7 +27,10 @@ def scale(
         str,
         typer.Argument(
             metavar="N",
-            help="Total number of workers to train with across all nodes, excluding standby (spare) workers.",
+            help=(
+                "Total number of workers to train with across all nodes, excluding standby "
+                "(spare) workers."
+            ),
         ),
     ],
     *,
@@ -36,8 +39,8 @@ def scale(
 ) -> None:
     """Change the number of workers of a running job.
 
-    Workers are started or gracefully removed until the job has the requested number. In restart mode, the number is
-    rounded to a usable world size.
+    Workers are started or gracefully removed until the job has the requested number. In restart
+    mode, the number is rounded to a usable world size.
     """
     asyncio.run(_scale(options.settings(job=job, nats=nats), _number(number)))
 
@@ -64,7 +67,10 @@ async def _scale(settings: Settings, number: int) -> None:
                 sum(w.state not in GONE and w.state != "refused" for w in found.workers.values())
             )
         spares = found.spec.spares if found.spec else 0
-        output.note(f"requested scaling job {reader.job} from {now} to {format_worker_counts(number, spares)}")
+        output.note(
+            f"requested scaling job {reader.job} from {now} to "
+            f"{format_worker_counts(number, spares)}"
+        )
         # A request makes the job try the failed sizes again.
         if cause := sizes.reason_against(sizes.without_failures(found.size_limits), number):
             output.note(f"the request is rounded to a usable size (down, if possible): {cause}")

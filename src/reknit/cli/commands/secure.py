@@ -25,7 +25,9 @@ _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "ser
 _RELOAD_TIMEOUT = 15.0  # Seconds to wait for a running broker to load new credentials.
 
 group = typer.Typer(
-    no_args_is_help=True, help="Manage credentials and encryption for a cluster.", rich_markup_mode=None
+    no_args_is_help=True,
+    help="Manage credentials and encryption for a cluster.",
+    rich_markup_mode=None,
 )
 app.add_typer(group, name="secure")
 
@@ -38,33 +40,54 @@ def init() -> None:
     Brokers that are started on this machine afterwards require credentials.
     """
     home = _home()
-    if not home.secure.exists() and (running := [one.name for one in (home.up, *home.jobs()) if one.controlled]):
+    if not home.secure.exists() and (
+        running := [one.name for one in (home.up, *home.jobs()) if one.controlled]
+    ):
         raise UsageError(
             f"cannot secure this machine while unsecured brokers are running: {', '.join(running)}",
-            hint="stop them with `reknit stop` or `reknit down`; their jobs can be resumed afterwards",
+            hint=(
+                "stop them with `reknit stop` or `reknit down`; their jobs can be resumed "
+                "afterwards"
+            ),
         )
     authority.create(home.secure)
     output.note(f"this machine is secured; the credentials are in {home.secure}")
-    output.note("to add another machine, run `reknit up --host ADDRESS` and then `reknit secure node NAME`")
+    output.note(
+        "to add another machine, run `reknit up --host ADDRESS` and then `reknit secure node NAME`"
+    )
 
 
 @group.command()
 @command_handler
 def node(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Name for the credentials file. Several machines can share one file.")
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="Name for the credentials file. Several machines can share one file.",
+        ),
     ],
     *,
-    job: Annotated[str, typer.Option(metavar="NAME", help="Restrict the credentials to this job.")] = ALL_JOBS,
+    job: Annotated[
+        str, typer.Option(metavar="NAME", help="Restrict the credentials to this job.")
+    ] = ALL_JOBS,
     role: Annotated[
         str,
         typer.Option(
-            help="Permissions: `agent` can train, `reader` has read-only access, and `service` can run services."
+            help=(
+                "Permissions: `agent` can train, `reader` has read-only access, and `service` "
+                "can run services."
+            )
         ),
     ] = "agent",
-    days: Annotated[int, typer.Option(min=1, max=MAX_DAYS, help="Days until the credentials expire.")] = 365,
+    days: Annotated[
+        int, typer.Option(min=1, max=MAX_DAYS, help="Days until the credentials expire.")
+    ] = 365,
     nats: Annotated[
-        str, typer.Option(metavar="URL", help="Address of the broker, if it is not running on this machine.")
+        str,
+        typer.Option(
+            metavar="URL", help="Address of the broker, if it is not running on this machine."
+        ),
     ] = "",
 ) -> None:
     """Create a credentials file for another machine.
@@ -76,7 +99,8 @@ def node(
         raise UsageError(f"unknown role {role!r}", hint=did_you_mean(role, list(_ROLES), "roles"))
     if name == CONTROL:
         raise UsageError(
-            f"the name {CONTROL!r} is reserved for this machine's credentials", hint="choose a different name"
+            f"the name {CONTROL!r} is reserved for this machine's credentials",
+            hint="choose a different name",
         )
     with authority.editing(home.secure) as keys:
         directories = [home.up] if job == ALL_JOBS else [home.job(job), home.up]
@@ -84,8 +108,12 @@ def node(
         broker = broker_lookup.given(nats) if nats else here
         if broker is None:
             raise UsageError(
-                "a credentials file needs the broker's address, but no broker is running on this machine",
-                hint="run `reknit up --host ADDRESS` first, or pass the address with --nats HOST:PORT",
+                "a credentials file needs the broker's address, but no broker is running on this "
+                "machine",
+                hint=(
+                    "run `reknit up --host ADDRESS` first, or pass the address with --nats "
+                    "HOST:PORT"
+                ),
             )
         keys.add(name, role=_ROLES[role], job=job, url=broker.url, days=days)
     _wait_until_accepted(home, name)
@@ -103,17 +131,22 @@ def rotate(
     *,
     revoke: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Revoke the credentials with this name instead of renewing them."),
+        typer.Option(
+            metavar="NAME", help="Revoke the credentials with this name instead of renewing them."
+        ),
     ] = None,
     finish: Annotated[
         bool,
-        typer.Option("--finish", help="Complete a credential rotation, after which the old credentials are rejected."),
+        typer.Option(
+            "--finish",
+            help="Complete a credential rotation, after which the old credentials are rejected.",
+        ),
     ] = False,
 ) -> None:
     """Replace all credentials without stopping jobs.
 
-    Rotation replaces the certificate authority too, in two phases: run this command, then run it with --finish. After
-    each phase, copy the printed files to their machines.
+    Rotation replaces the certificate authority too, in two phases: run this command, then run it
+    with --finish. After each phase, copy the printed files to their machines.
     """
     home = _home()
     if finish and revoke:
@@ -127,11 +160,13 @@ def rotate(
     for name in sorted(keys.holders.keys() - {CONTROL}):
         output.data(str(key_path(home.secure, name)))
     output.note(
-        "the broker now rejects the old credentials; copy these files to their machines again so that workers "
-        "reject them too"
+        "the broker now rejects the old credentials; copy these files to their machines again so "
+        "that workers reject them too"
         if finish
-        else "the old credentials, including revoked ones, are still valid. Copy these files over the old ones, then "
-        "run `reknit secure rotate --finish`"
+        else (
+            "the old credentials, including revoked ones, are still valid. Copy these files over "
+            "the old ones, then run `reknit secure rotate --finish`"
+        )
     )
 
 
@@ -141,13 +176,18 @@ def ls(*, as_json: options.JsonFlag = False) -> None:
     """List the issued credentials."""
     keys = authority.read_authority(_home().secure)
     columns = ("name", "role", "job", "expires")
-    rows = [(name, one.role, one.job, format_date(one.expires)) for name, one in keys.holders.items()]
+    rows = [
+        (name, one.role, one.job, format_date(one.expires)) for name, one in keys.holders.items()
+    ]
     if as_json:
         output.document([dict(zip(columns, row, strict=True)) for row in rows])
     else:
         output.table(columns, rows)
     if len(keys.issuers) > 1:
-        output.warn("a rotation is in progress: the old credentials are valid until `reknit secure rotate --finish`")
+        output.warn(
+            "a rotation is in progress: the old credentials are valid until `reknit secure "
+            "rotate --finish`"
+        )
 
 
 def _home() -> Home:
@@ -158,7 +198,11 @@ def _wait_until_accepted(home: Home, name: str) -> None:
     """Wait until every broker on this machine accepts the named credentials."""
 
     async def try_connect(url: str) -> None:
-        await (await Bus.connect(Endpoint(url=url, key=str(key_path(home.secure, name))), source="secure")).close()
+        await (
+            await Bus.connect(
+                Endpoint(url=url, key=str(key_path(home.secure, name))), source="secure"
+            )
+        ).close()
 
     deadline = time.monotonic() + _RELOAD_TIMEOUT
     for directory in (home.up, *home.jobs()):
@@ -168,6 +212,9 @@ def _wait_until_accepted(home: Home, name: str) -> None:
                 break
             except ControlPlaneUnreachable as error:
                 if time.monotonic() > deadline:
-                    output.warn(f"the new credentials were written, but the broker has not accepted them yet: {error}")
+                    output.warn(
+                        "the new credentials were written, but the broker has not accepted them "
+                        f"yet: {error}"
+                    )
                     break
                 time.sleep(0.1)

@@ -27,28 +27,38 @@ _PANEL = "Reduction server"
 
 
 def _option(flag: str, metavar: str, text: str) -> Any:
-    return typer.Option(flag, metavar=metavar, help=text, show_default=False, rich_help_panel=_PANEL)
+    return typer.Option(
+        flag, metavar=metavar, help=text, show_default=False, rich_help_panel=_PANEL
+    )
 
 
 @app.command()
 @command_handler
 def service(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help=f"Service to run: one of {', '.join(_NAMES)}.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="NAME", help=f"Service to run: one of {', '.join(_NAMES)}.", show_default=False
+        ),
     ],
     *,
     nats: options.NatsFlag = None,
-    job: Annotated[str | None, _option("--job", "NAME", "Name of the job whose gradients the server adds.")] = None,
+    job: Annotated[
+        str | None, _option("--job", "NAME", "Name of the job whose gradients the server adds.")
+    ] = None,
     server: Annotated[
-        str | None, _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs.")
+        str | None,
+        _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs."),
     ] = None,
     host: Annotated[str | None, _option("--host", "ADDR", get_help_text("host"))] = None,
-    secret_file: Annotated[str | None, _option("--secret-file", "FILE", get_help_text("secret_file"))] = None,
+    secret_file: Annotated[
+        str | None, _option("--secret-file", "FILE", get_help_text("secret_file"))
+    ] = None,
 ) -> int:
     """Run one service in the foreground.
 
-    A control plane service handles all jobs on its broker. A reduction server adds gradients for one job, and needs the
-    same secret or credentials as a node of that job. SIGTERM drains it.
+    A control plane service handles all jobs on its broker. A reduction server adds gradients for
+    one job, and needs the same secret or credentials as a node of that job. SIGTERM drains it.
     """
     if name not in _NAMES:
         raise UsageError(f"unknown service {name!r}", hint=did_you_mean(name, _NAMES, "services"))
@@ -58,8 +68,14 @@ def service(
             hint="use --job, --name, --host and --secret-file only with `reknit service reduction`",
         )
     settings = options.settings(nats=nats, job=job, host=host, secret_file=secret_file)
-    program = _reduction_server(settings, server) if name == REDUCTION else _control_plane_service(settings, name)
-    inherited = {variable: value for variable, value in os.environ.items() if variable not in program.unset}
+    program = (
+        _reduction_server(settings, server)
+        if name == REDUCTION
+        else _control_plane_service(settings, name)
+    )
+    inherited = {
+        variable: value for variable, value in os.environ.items() if variable not in program.unset
+    }
     os.execve(program.argv[0], program.argv, {**inherited, **program.env})  # noqa: S606
 
 
@@ -81,7 +97,9 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
     key = run_spec.key_for(home, run_spec.ControlPlaneLocation(endpoint), directory.name)
     directory.make()
     secret = run_spec.job_secret(settings, run_spec.take_secret(settings), directory, key)
-    return reduction_servers.server_program(name, directory, settings.node, endpoint=endpoint, host=host, secret=secret)
+    return reduction_servers.server_program(
+        name, directory, settings.node, endpoint=endpoint, host=host, secret=secret
+    )
 
 
 def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
@@ -92,5 +110,6 @@ def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
         if directory.controlled and (endpoint := directory.endpoint()) is not None:
             return endpoint
     raise ControlPlaneUnreachable(
-        "`reknit up` is not running on this machine", hint="run `reknit up`, or select a broker with --nats"
+        "`reknit up` is not running on this machine",
+        hint="run `reknit up`, or select a broker with --nats",
     )

@@ -20,25 +20,30 @@ from reknit.job.leases.progress import progress_of
 from reknit.job.leases.state import AREAS, Lease, Leases, apply_event
 
 group = typer.Typer(
-    no_args_is_help=True, help="Inspect and retry the work items of `reknit.lease`.", rich_markup_mode=None
+    no_args_is_help=True,
+    help="Inspect and retry the work items of `reknit.lease`.",
+    rich_markup_mode=None,
 )
 app.add_typer(group, name="shards")
 
 NameArgument = Annotated[
     str,
     typer.Argument(
-        metavar="LEASE", help="Name of the set of work items that `reknit.lease` distributes to the workers."
+        metavar="LEASE",
+        help="Name of the set of work items that `reknit.lease` distributes to the workers.",
     ),
 ]
 
 
 @group.command("ls")
 @command_handler
-def ls(*, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False) -> None:
+def ls(
+    *, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False
+) -> None:
     """Show the progress of each `reknit.lease` loop.
 
-    Work items (shards) are counted by state: done, held (assigned to a worker), free (unassigned), or set aside (failed
-    repeatedly).
+    Work items (shards) are counted by state: done, held (assigned to a worker), free (unassigned),
+    or set aside (failed repeatedly).
     """
     name, known = read_job(options.settings(job=job, nats=nats), _leases)
     _print_rows(progress_of(known), f"job {name} has no leases", as_json=as_json)
@@ -55,7 +60,11 @@ def show(
 ) -> None:
     """List the work items that are in progress or have failed."""
     name, known = read_job(options.settings(job=job, nats=nats), _leases)
-    _print_rows(_rows(_find_lease(known, lease, name)), f"lease {lease} has no held or failed shards", as_json=as_json)
+    _print_rows(
+        _rows(_find_lease(known, lease, name)),
+        f"lease {lease} has no held or failed shards",
+        as_json=as_json,
+    )
 
 
 def _print_rows(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
@@ -75,7 +84,10 @@ def requeue(
         list[int] | None,
         typer.Argument(
             metavar="[SHARD]...",
-            help="Indices of the work items to retry. Default: all items that have failed repeatedly.",
+            help=(
+                "Indices of the work items to retry. Default: all items that have failed "
+                "repeatedly."
+            ),
         ),
     ] = None,
     *,
@@ -92,9 +104,12 @@ def requeue(
 async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> None:
     async with open_active_job(settings) as (reader, found, _liveness):
         one = _find_lease(found.leases, lease, reader.job)
-        if unknown := [number for number in numbers if not ranges.contains(one.failed_shards, number)]:
+        if unknown := [
+            number for number in numbers if not ranges.contains(one.failed_shards, number)
+        ]:
             raise UsageError(
-                f"cannot retry shard {unknown[0]} of lease {lease!r}: it was not set aside after repeated failures",
+                f"cannot retry shard {unknown[0]} of lease {lease!r}: it was not set aside after "
+                "repeated failures",
                 hint=f"list the failed shards with `reknit shards show {lease}`",
             )
         count = len(set(numbers)) or ranges.size(one.failed_shards)
@@ -112,7 +127,11 @@ async def _leases(reader: JobReader) -> tuple[str, Leases]:
 
 def _find_lease(known: Leases, name: str, job: str) -> Lease:
     if name not in known.leases:
-        hint = did_you_mean(name, list(known.leases), "known leases") if known.leases else "the job has no leases"
+        hint = (
+            did_you_mean(name, list(known.leases), "known leases")
+            if known.leases
+            else "the job has no leases"
+        )
         raise UsageError(f"job {job!r} has no lease {name!r}", hint=hint)
     return known.leases[name]
 
@@ -120,7 +139,11 @@ def _find_lease(known: Leases, name: str, job: str) -> Lease:
 def _rows(lease: Lease) -> list[dict[str, Any]]:
     """Return the table rows of `reknit shards show`, which list the work items that are in progress or have failed."""
     held = [
-        {"shards": f"{first}..{end - 1}", "state": "lapsed" if one.lapsed else "held", "worker": one.holder[0]}
+        {
+            "shards": f"{first}..{end - 1}",
+            "state": "lapsed" if one.lapsed else "held",
+            "worker": one.holder[0],
+        }
         for one in lease.held
         for first, end in one.shards
     ]

@@ -15,7 +15,13 @@ from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, build_status, open_job, read_job, status_report
-from reknit.events import JobSubmitted, RingRecovered, ServerHeartbeat, WorkerRegistered, WorldChanged
+from reknit.events import (
+    JobSubmitted,
+    RingRecovered,
+    ServerHeartbeat,
+    WorkerRegistered,
+    WorldChanged,
+)
 from reknit.job.status.nodes import nodes as rows_of
 from reknit.job.status.reducer import apply_heartbeat
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
@@ -36,22 +42,36 @@ def status(
     ] = False,
     membership: Annotated[
         bool,
-        typer.Option("--membership", help="Show the current workers and the cause of the latest membership change."),
+        typer.Option(
+            "--membership",
+            help="Show the current workers and the cause of the latest membership change.",
+        ),
     ] = False,
     history: Annotated[
-        bool, typer.Option("--history", help="With --membership, list every membership change of the latest run.")
+        bool,
+        typer.Option(
+            "--history", help="With --membership, list every membership change of the latest run."
+        ),
     ] = False,
     nodes: Annotated[
         bool,
         typer.Option(
-            "--nodes", help="Show each node's state and restart count, and whether it is quarantined after failures."
+            "--nodes",
+            help=(
+                "Show each node's state and restart count, and whether it is quarantined after "
+                "failures."
+            ),
         ),
     ] = False,
     services: Annotated[
-        bool, typer.Option("--services", help="Show the address, version and health of each service.")
+        bool,
+        typer.Option("--services", help="Show the address, version and health of each service."),
     ] = False,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="With --services, print one line for each change until Ctrl-C.")
+        bool,
+        typer.Option(
+            "--follow", "-f", help="With --services, print one line for each change until Ctrl-C."
+        ),
     ] = False,
     as_json: options.JsonFlag = False,
 ) -> None:
@@ -59,15 +79,26 @@ def status(
 
     The flags select other views: the membership, the nodes, the services, or all jobs.
     """
-    views = {"--all": all_jobs, "--membership": membership, "--nodes": nodes, "--services": services}
+    views = {
+        "--all": all_jobs,
+        "--membership": membership,
+        "--nodes": nodes,
+        "--services": services,
+    }
     selected = [flag for flag, given in views.items() if given]
     if len(selected) > 1:
-        raise UsageError(f"{selected[0]} cannot be combined with {selected[1]}", hint="run one command for each view")
+        raise UsageError(
+            f"{selected[0]} cannot be combined with {selected[1]}",
+            hint="run one command for each view",
+        )
     if history and not membership:
-        raise UsageError("--history requires --membership", hint="run `reknit status --membership --history`")
+        raise UsageError(
+            "--history requires --membership", hint="run `reknit status --membership --history`"
+        )
     if follow and not services:
         raise UsageError(
-            "--follow requires --services", hint="to watch a job, run `reknit dashboard` or `watch reknit status`"
+            "--follow requires --services",
+            hint="to watch a job, run `reknit dashboard` or `watch reknit status`",
         )
     settings = options.settings(job=job, nats=nats)
     if all_jobs:
@@ -150,7 +181,9 @@ def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> Non
     log = read_job(settings, lambda reader: reader.log(["job", "world", "ring", "worker"]))
     log = log[max((i for i, r in enumerate(log) if isinstance(r.event, JobSubmitted)), default=0) :]
     worlds = [(r.event, r.time) for r in log if isinstance(r.event, WorldChanged)]
-    recovered = {r.event.generation: r.event.seconds for r in log if isinstance(r.event, RingRecovered)}
+    recovered = {
+        r.event.generation: r.event.seconds for r in log if isinstance(r.event, RingRecovered)
+    }
     if not history:
         output.document(output.plain(worlds[-1][0]) if worlds else None)
         return
@@ -159,7 +192,9 @@ def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> Non
 
 
 def _show_members(now: WorldChanged, summary: dict[str, Any]) -> None:
-    state = summary["state"] + (f" ({summary['reason']})" if summary["state"] in {"degraded", "unknown"} else "")
+    state = summary["state"] + (
+        f" ({summary['reason']})" if summary["state"] in {"degraded", "unknown"} else ""
+    )
     output.data(f"generation {now.generation}, {state}{_planned(now)}: {now.reason}")
     if now.awaiting and summary["state"] == "paused":
         output.data(f"waiting for {now.awaiting}: {ADD_WORKERS_HINT}")
@@ -168,7 +203,10 @@ def _show_members(now: WorldChanged, summary: dict[str, Any]) -> None:
         output.table(("ring", "worker", "node", "role", "pid", "address"), rows)
     if now.evidence:
         output.data("")
-        rows_of = [(e.about, e.source, e.observer, "certain" if e.certain else "", e.detail) for e in now.evidence]
+        rows_of = [
+            (e.about, e.source, e.observer, "certain" if e.certain else "", e.detail)
+            for e in now.evidence
+        ]
         output.table(("about", "evidence", "observer", "weight", "detail"), rows_of)
 
 
@@ -178,11 +216,18 @@ def _planned(world: WorldChanged) -> str:
 
 
 def _show_history(
-    worlds: list[tuple[WorldChanged, float]], recovered: dict[int, float], slots: int, *, as_json: bool
+    worlds: list[tuple[WorldChanged, float]],
+    recovered: dict[int, float],
+    slots: int,
+    *,
+    as_json: bool,
 ) -> None:
     if as_json:
         output.document(
-            [{**output.plain(w), "time": at, "recovered_seconds": recovered.get(w.generation)} for w, at in worlds]
+            [
+                {**output.plain(w), "time": at, "recovered_seconds": recovered.get(w.generation)}
+                for w, at in worlds
+            ]
         )
         return
     rows = []
@@ -210,7 +255,18 @@ def _show_nodes(settings: Settings, *, as_json: bool) -> None:
         output.note("no node has joined yet")
     else:
         output.table(
-            ("node", "host", "state", "workers", "members", "restarts", "flaps", "quarantined until", "seen", "reason"),
+            (
+                "node",
+                "host",
+                "state",
+                "workers",
+                "members",
+                "restarts",
+                "flaps",
+                "quarantined until",
+                "seen",
+                "reason",
+            ),
             [node_row(node, time.time()) for node in found],
         )
 
@@ -218,20 +274,27 @@ def _show_nodes(settings: Settings, *, as_json: bool) -> None:
 async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
     async with open_job(settings) as reader:
         status, liveness = await build_status(reader)
-        live = liveness.state != "absent"  # A node that may be running is `unresponsive` instead of `gone`.
+        # A node that may be running is `unresponsive` instead of `gone`.
+        live = liveness.state != "absent"
         if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
             for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
                 if not isinstance(heartbeat, ServerHeartbeat):
-                    status, live = apply_heartbeat(status, heartbeat, time.monotonic()), True
+                    status = apply_heartbeat(status, heartbeat, time.monotonic())
+                    live = True
     return rows_of(status, time.monotonic(), time.time() if live else None, live=live)
 
 
 def node_row(node: dict[str, Any], wall: float) -> tuple[object, ...]:
     """Format a node's status as a table row for `reknit status --nodes`."""
     until = max(node["held_until"], node["quarantined_until"])
-    quarantined = f"{time.strftime('%T', time.localtime(until))} ({until - wall:.0f} s)" if until > wall else ""
+    quarantined = (
+        f"{time.strftime('%T', time.localtime(until))} ({until - wall:.0f} s)"
+        if until > wall
+        else ""
+    )
     heartbeat_age = node["silent"]
-    # Heartbeats are not stored. If a node sent none while this command listened, show the time of its last event.
+    # Heartbeats are not stored. If a node sent none while this command listened, show the time of
+    # its last event.
     seen = (
         f"{heartbeat_age:.1f} s ago"
         if heartbeat_age is not None
@@ -265,7 +328,9 @@ def _show_services(settings: Settings, *, as_json: bool) -> None:
     elif not rows:
         output.note("no service replied; check that the job is running")
     else:
-        output.table(_SERVICE_COLUMNS, [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows])
+        output.table(
+            _SERVICE_COLUMNS, [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows]
+        )
 
 
 async def _follow_services(settings: Settings, *, as_json: bool) -> None:
@@ -279,7 +344,8 @@ async def _follow_services(settings: Settings, *, as_json: bool) -> None:
                 if before.get(id_) != now.get(id_):
                     what = "joined" if id_ not in before else "changed" if id_ in now else "left"
                     _show_service_change(
-                        {"time": time.time(), "what": what, **(now.get(id_) or before[id_])}, as_json=as_json
+                        {"time": time.time(), "what": what, **(now.get(id_) or before[id_])},
+                        as_json=as_json,
                     )
             before = now
 
@@ -289,7 +355,8 @@ async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
     found = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
     rows = {id_: {**info, **info.get("metadata", {})} for id_, info in found.items()}
     shown = {
-        id_: {"id": id_, **{column: row.get(column, "") for column in _SERVICE_COLUMNS}} for id_, row in rows.items()
+        id_: {"id": id_, **{column: row.get(column, "") for column in _SERVICE_COLUMNS}}
+        for id_, row in rows.items()
     }
     return dict(sorted(shown.items(), key=lambda item: (str(item[1]["name"]), item[0])))
 

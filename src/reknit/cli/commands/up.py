@@ -17,12 +17,16 @@ def up(
     *,
     host: Annotated[
         str | None,
-        typer.Option("--host", metavar="ADDR", help="Address that the broker listens on. Default: 127.0.0.1."),
+        typer.Option(
+            "--host", metavar="ADDR", help="Address that the broker listens on. Default: 127.0.0.1."
+        ),
     ] = None,
     port: Annotated[
         str | None,
         typer.Option(
-            "--port", metavar="PORT", help="Port of the broker. 0 reuses the previous port, or selects a free one."
+            "--port",
+            metavar="PORT",
+            help="Port of the broker. 0 reuses the previous port, or selects a free one.",
         ),
     ] = None,
     foreground: Annotated[
@@ -31,8 +35,8 @@ def up(
 ) -> int:
     """Start a shared broker and services in the background.
 
-    Any number of jobs can use them until you run `reknit down`. If the broker or a service exits, it is restarted with
-    the same data and port.
+    Any number of jobs can use them until you run `reknit down`. If the broker or a service exits,
+    it is restarted with the same data and port.
     """
     settings = options.settings(host=host, port=port)
     return shared_control_plane.start(settings, foreground=foreground)

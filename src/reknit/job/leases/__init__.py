@@ -1,1 +1,4 @@
-"""The state of leased work items (shards), derived from the event log. This package performs no I/O."""
+"""The state of leased work items (shards), derived from the event log.
+
+This package performs no I/O.
+"""

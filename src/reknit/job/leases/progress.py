@@ -29,7 +29,8 @@ def progress_of(known: Leases) -> list[dict[str, Any]]:
 def describe_resumed(before: Leases, now: Leases) -> str:
     """Return a message about each newly opened set of work items that an earlier run has partly completed, if any."""
     opened = [
-        f"resuming lease {entry['lease']}: an earlier run completed {entry['done']:,} of {entry['shards']:,} shards"
+        f"resuming lease {entry['lease']}: an earlier run completed {entry['done']:,} of "
+        f"{entry['shards']:,} shards"
         for entry in progress_of(now)
         if entry["done"] and entry["lease"] not in before.current_leases
     ]
@@ -39,7 +40,9 @@ def describe_resumed(before: Leases, now: Leases) -> str:
 def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:
     """Return a short string such as ``name 3/10`` for each work queue that has unfinished items."""
     return [
-        f"{entry['lease']} {entry['done']}/{entry['shards']}" for entry in progress if entry["done"] < entry["shards"]
+        f"{entry['lease']} {entry['done']}/{entry['shards']}"
+        for entry in progress
+        if entry["done"] < entry["shards"]
     ]
 
 

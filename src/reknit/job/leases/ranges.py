@@ -1,7 +1,9 @@
-"""Sets of shard numbers, stored as ranges. Shards mostly complete in order, so a few ranges describe millions.
+"""Sets of shard numbers, stored as ranges.
 
-All functions take and return normalized spans: `((first, end), ...)` in ascending order, with exclusive ends and
-without empty or adjacent ranges.
+Shards mostly complete in order, so a few ranges describe millions.
+
+All functions take and return normalized spans: `((first, end), ...)` in ascending order, with
+exclusive ends and without empty or adjacent ranges.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ def numbers(spans: Spans) -> Iterator[int]:
 
 
 def union(*sets: Spans) -> Spans:
-    """Return the union of several sets of integer ranges. The input ranges may overlap and be in any order."""
+    """Return the union of several sets of integer ranges.
+
+    The input ranges may overlap and be in any order.
+    """
     merged: list[tuple[int, int]] = []
     for first, end in sorted(span for spans in sets for span in spans if span[0] < span[1]):
         if merged and first <= merged[-1][1]:
@@ -48,9 +53,12 @@ def union(*sets: Spans) -> Spans:
 
 def intersection(one: Spans, other: Spans) -> Spans:
     """Return the intersection of two sets of integer ranges."""
-    found, i, j = [], 0, 0
+    found = []
+    i = 0
+    j = 0
     while i < len(one) and j < len(other):
-        first, end = max(one[i][0], other[j][0]), min(one[i][1], other[j][1])
+        first = max(one[i][0], other[j][0])
+        end = min(one[i][1], other[j][1])
         if first < end:
             found.append((first, end))
         if one[i][1] <= other[j][1]:
@@ -62,7 +70,8 @@ def intersection(one: Spans, other: Spans) -> Spans:
 
 def subtract(one: Spans, other: Spans) -> Spans:
     """Return the ranges of integers that are in `one` but not in `other`."""
-    left, j = [], 0
+    left = []
+    j = 0
     for begin, end in one:
         first = begin
         while j < len(other) and other[j][1] <= first:

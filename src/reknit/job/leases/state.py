@@ -1,11 +1,14 @@
-"""Tracks the assignment of work items (shards) to workers, based on the event log. All functions are pure.
+"""Tracks the assignment of work items (shards) to workers, based on the event log.
 
-A `Lease` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`, `later`, `held`,
-`done` and `failed_shards`.
+All functions are pure.
 
-Assignments have no timeout, because agents report the failures of their workers. The shards of a worker that has exited
-are requeued immediately. If the worker may still be alive, for example because its node is unreachable, its shards
-become available to other workers, but its results are accepted until the shards are reassigned.
+A `Lease` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`,
+`later`, `held`, `done` and `failed_shards`.
+
+Assignments have no timeout, because agents report the failures of their workers. The shards of a
+worker that has exited are requeued immediately. If the worker may still be alive, for example
+because its node is unreachable, its shards become available to other workers, but its results are
+accepted until the shards are reassigned.
 """
 
 from __future__ import annotations
@@ -46,7 +49,9 @@ AREAS = ("job", "node", "worker", "world", "lease", "work")
 _CRASHES = frozenset({-4, -6, -7, -8, -11})
 """Exit codes of processes that crashed with SIGILL, SIGABRT, SIGBUS, SIGFPE or SIGSEGV."""
 READ = (*AREAS, "results")
-"""The event categories that must be read from the event log to collect the results of leased work items."""
+"""The event categories that must be read from the event log to collect the results of leased work
+items.
+"""
 Holder = tuple[str, int]
 """A worker process, identified by its ID and its initial incarnation."""
 
@@ -58,15 +63,16 @@ class Assignment:
     holder: Holder
     token: int
     shards: Spans
-    lapsed: bool = False  # Whether the holder is frozen or unreachable, so that the shards may be granted to others.
+    # Whether the holder is frozen or unreachable, so that the shards may be granted to others.
+    lapsed: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lease:
     """A named queue of work items (shards) that are distributed among workers, with the status of each item.
 
-    Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of unresponsive workers,
-    and failed shards that are retried (`later`).
+    Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of
+    unresponsive workers, and failed shards that are retried (`later`).
     """
 
     opened: WorkerLeasing  # The event with which the run's first worker opened the lease.
@@ -76,9 +82,12 @@ class Lease:
     held: tuple[Assignment, ...] = ()
     done: Spans = ()
     failed_shards: Spans = ()  # Shards that failed too often and are not retried.
-    requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)  # Pending request sizes, in request order.
-    ahead: frozenset[Holder] = frozenset()  # Workers that prefetch, and thus accept returned shards at any time.
-    refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)  # Workers whose lease arguments differ.
+    # Pending request sizes, in request order.
+    requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)
+    # Workers that prefetch, and thus accept returned shards at any time.
+    ahead: frozenset[Holder] = frozenset()
+    # Workers whose lease arguments differ.
+    refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)
     # Errors of each unfinished shard.
     failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     late: int = 0  # Number of acknowledgments that were ignored as late or duplicate.
@@ -92,7 +101,12 @@ class Lease:
     @property
     def free(self) -> tuple[Spans, ...]:
         """The work items (shards) that can be assigned to a worker now, as sets of ranges in order of priority."""
-        return self.again, self.todo, *(held.shards for held in self.held if held.lapsed), self.later
+        return (
+            self.again,
+            self.todo,
+            *(held.shards for held in self.held if held.lapsed),
+            self.later,
+        )
 
     @property
     def over(self) -> bool:
@@ -107,9 +121,17 @@ def _new_lease(opened: WorkerLeasing) -> Lease:
 
 def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
     """Describe how a worker's work items differ from those already registered under that name; empty if equal."""
-    for name, what in (("items", "items"), ("size", "items per shard"), ("epochs", "epochs"), ("shards", "shards")):
+    for name, what in (
+        ("items", "items"),
+        ("size", "items per shard"),
+        ("epochs", "epochs"),
+        ("shards", "shards"),
+    ):
         if getattr(opened, name) != getattr(other, name):
-            return f"the lease has {getattr(opened, name)} {what}, but this worker has {getattr(other, name)}"
+            return (
+                f"the lease has {getattr(opened, name)} {what}, but this worker has "
+                f"{getattr(other, name)}"
+            )
     if opened.source and other.source and opened.source != other.source:
         return "this worker has different items or a different item order"
     return ""
@@ -124,7 +146,10 @@ def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
     taken = ranges.intersection(grant.shards, ranges.union(*lease.free))
     if not taken:
         return lease
-    others = (dataclasses.replace(h, shards=ranges.subtract(h.shards, taken)) if h.lapsed else h for h in lease.held)
+    others = (
+        dataclasses.replace(h, shards=ranges.subtract(h.shards, taken)) if h.lapsed else h
+        for h in lease.held
+    )
     return dataclasses.replace(
         lease,
         again=ranges.subtract(lease.again, taken),
@@ -146,13 +171,16 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
         lease, accepted = _release(lease, holder, part.token, part.shards)
         failures = {n: why for n, why in lease.failures.items() if not ranges.contains(accepted, n)}
         late = lease.late + ranges.size(part.shards) - ranges.size(accepted)
-        done, moved = ranges.union(lease.done, accepted), lease.moved or bool(accepted)
+        done = ranges.union(lease.done, accepted)
+        moved = lease.moved or bool(accepted)
         lease = dataclasses.replace(lease, done=done, failures=failures, late=late, moved=moved)
     for part in event.returned:
         lease, accepted = _release(lease, holder, part.token, part.shards)
         lease = _return_to_queue(lease, accepted)
     for failed in event.failed:
-        lease, accepted = _release(lease, holder, failed.token, ((failed.number, failed.number + 1),))
+        lease, accepted = _release(
+            lease, holder, failed.token, ((failed.number, failed.number + 1),)
+        )
         if accepted:
             lease = _count_failure(_return_to_queue(lease, accepted), failed.number, failed.reason)
     if event.returned:
@@ -160,7 +188,9 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
     if not event.want:  # Any earlier request remains pending.
         return lease
     ahead = lease.ahead | {holder} if event.want > 1 else lease.ahead - {holder}
-    return dataclasses.replace(lease, requests={**_without(lease.requests, holder), holder: event.want}, ahead=ahead)
+    return dataclasses.replace(
+        lease, requests={**_without(lease.requests, holder), holder: event.want}, ahead=ahead
+    )
 
 
 def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
@@ -170,9 +200,12 @@ def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[L
     """
     for i, held in enumerate(lease.held):
         if (held.holder, held.token) == (holder, token):
-            left, accepted = ranges.subtract(held.shards, shards), ranges.intersection(held.shards, shards)
+            left = ranges.subtract(held.shards, shards)
+            accepted = ranges.intersection(held.shards, shards)
             rest = (dataclasses.replace(held, shards=left),) if left else ()
-            return dataclasses.replace(lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])), accepted
+            return dataclasses.replace(
+                lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])
+            ), accepted
     return lease, ()
 
 
@@ -182,11 +215,16 @@ def _return_to_queue(lease: Lease, shards: Spans) -> Lease:
 
 
 def _count_failure(lease: Lease, number: int, why: str) -> Lease:
-    """Record a failed attempt to process a work item (shard). A worker that is processing it keeps it."""
+    """Record a failed attempt to process a work item (shard).
+
+    A worker that is processing it keeps it.
+    """
     if ranges.contains(lease.done, number):
         return lease
     return _defer_failed(
-        dataclasses.replace(lease, failures={**lease.failures, number: (*lease.failures.get(number, ()), why)})
+        dataclasses.replace(
+            lease, failures={**lease.failures, number: (*lease.failures.get(number, ()), why)}
+        )
     )
 
 
@@ -199,7 +237,8 @@ def _defer_failed(lease: Lease) -> Lease:
         return lease
     tries = lease.opened.tries
     exhausted = ranges.intersection(
-        failed, ranges.from_numbers(n for n, reasons in lease.failures.items() if len(reasons) >= tries)
+        failed,
+        ranges.from_numbers(n for n, reasons in lease.failures.items() if len(reasons) >= tries),
     )
     return dataclasses.replace(
         lease,
@@ -210,7 +249,9 @@ def _defer_failed(lease: Lease) -> Lease:
     )
 
 
-def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Lease, dict[Holder, int]]:
+def _release_holders(
+    lease: Lease, gone: Callable[[Holder], bool]
+) -> tuple[Lease, dict[Holder, int]]:
     """Requeue the work items of all workers that match `gone`.
 
     Returns the updated lease, and the item that each of these workers was processing.
@@ -219,7 +260,8 @@ def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Leas
     freed: Spans = ()
     for held in lease.held:
         if gone(held.holder):
-            in_progress.setdefault(held.holder, held.shards[0][0])  # Workers process shards in grant order.
+            # Workers process shards in grant order.
+            in_progress.setdefault(held.holder, held.shards[0][0])
             freed = ranges.union(freed, held.shards)
     lease = dataclasses.replace(
         lease,
@@ -234,19 +276,30 @@ def _release_holders(lease: Lease, gone: Callable[[Holder], bool]) -> tuple[Leas
 def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
     """Make the work items of unresponsive workers available to others, or revert this when the workers reconnect.
 
-    An unresponsive worker's pending request is dropped. The worker repeats the request after reconnecting.
+    An unresponsive worker's pending request is dropped. The worker repeats the request after
+    reconnecting.
     """
-    held = tuple(dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held)
-    requests = {holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))}
+    held = tuple(
+        dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held
+    )
+    requests = {
+        holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))
+    }
     ahead = frozenset(holder for holder in lease.ahead if not (lapsed and matches(holder)))
     return dataclasses.replace(lease, held=held, requests=requests, ahead=ahead)
 
 
 def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
     """Requeue the given permanently failed work items (shards), or all of them if `numbers` is empty."""
-    wanted = ranges.intersection(lease.failed_shards, ranges.from_numbers(numbers)) if numbers else lease.failed_shards
+    wanted = (
+        ranges.intersection(lease.failed_shards, ranges.from_numbers(numbers))
+        if numbers
+        else lease.failed_shards
+    )
     failures = {n: why for n, why in lease.failures.items() if not ranges.contains(wanted, n)}
-    lease = dataclasses.replace(lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures)
+    lease = dataclasses.replace(
+        lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures
+    )
     return _return_to_queue(lease, wanted)
 
 
@@ -268,9 +321,12 @@ class Leases:
     outcome: str = ""  # The run's outcome; empty until the run ends.
     leases: Mapping[str, Lease] = dataclasses.field(default_factory=dict)
     token: int = 0  # Fencing token of the job's latest grant.
-    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)  # The node of each worker that uses leases.
-    gone: Mapping[str, int] = dataclasses.field(default_factory=dict)  # Highest dead incarnation of each worker.
-    # The lease and shard that each worker was processing when it stopped, kept until the cause is known.
+    # The node of each worker that uses leases.
+    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # Highest dead incarnation of each worker.
+    gone: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # The lease and shard that each worker was processing when it stopped, kept until the cause is
+    # known.
     in_progress: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
 
     @property
@@ -286,8 +342,11 @@ def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return _reset_for_new_run(known, event)
         case JobFinished() if lifecycle.is_run_end(event, known.run, over=bool(known.outcome)):
             return dataclasses.replace(known, outcome=event.outcome)
-        case WorkerLeasing() if event.run == known.run or not known.run:  # The run is unknown after a log loss.
-            return known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
+        # The run is unknown after a log loss.
+        case WorkerLeasing() if event.run == known.run or not known.run:
+            return (
+                known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
+            )
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
             return _granted(known, event)
     if not known.leases:
@@ -298,7 +357,9 @@ def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case ShardsRequeued() if event.lease in known.leases:
             return _with(known, event.lease, _requeue(known.leases[event.lease], event.shards))
         case WorkerFailed():
-            return _record_item_failure(_freed(known, event.worker, event.incarnation), event.worker, event.error)
+            return _record_item_failure(
+                _freed(known, event.worker, event.incarnation), event.worker, event.error
+            )
         case WorkerDying():
             return _release_dead_worker(known, event.worker, event.incarnation)
         case WorkerExited():
@@ -310,9 +371,13 @@ def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case WorkerStarted():
             return _release_dead_worker(known, event.worker, event.incarnation - 1)
         case WorkerStuck() if event.state[:1] in ("T", "R"):
-            return _lapse(known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T")
+            return _lapse(
+                known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T"
+            )
         case AgentLeft() | AgentJoined(again=0):
-            return _lapse(known, lambda holder: known.nodes.get(holder[0]) == event.node, lapsed=True)
+            return _lapse(
+                known, lambda holder: known.nodes.get(holder[0]) == event.node, lapsed=True
+            )
         case WorldChanged(mode="ring") if event.removed:
             return _lapse(known, lambda holder: holder[0] in event.removed, lapsed=True)
     return known
@@ -323,20 +388,27 @@ def _with(known: Leases, name: str, lease: Lease) -> Leases:
 
 
 def _reset_for_new_run(known: Leases, event: JobSubmitted) -> Leases:
-    """Reset the work queues for a new run. A resumed run keeps the completed items and retries the failed ones."""
+    """Reset the work queues for a new run.
+
+    A resumed run keeps the completed items and retries the failed ones.
+    """
     resumes = not event.fresh and (known.outcome != "completed" or event.resume)
     kept = {}
     for name, lease in known.leases.items() if resumes else ():
         free, _ = _release_holders(lease, lambda _holder: True)
-        moved = bool(lease.done and lease.failures)  # If some shards succeeded, the script itself works.
+        # If some shards succeeded, the script itself works.
+        moved = bool(lease.done and lease.failures)
         kept[name] = dataclasses.replace(_requeue(free, ()), failures={}, moved=moved)
     return Leases(event.run, leases=kept, token=known.token)
 
 
 def _opened(known: Leases, event: WorkerLeasing) -> Leases:
-    lease, holder = known.leases.get(event.lease), (event.worker, event.incarnation)
+    lease = known.leases.get(event.lease)
+    holder = (event.worker, event.incarnation)
     known = dataclasses.replace(
-        known, nodes={**known.nodes, event.worker: event.node}, in_progress=_clear_in_progress(known, event)
+        known,
+        nodes={**known.nodes, event.worker: event.node},
+        in_progress=_clear_in_progress(known, event),
     )
     differs = difference(lease.opened, event) if lease is not None else ""
     if lease is None or (differs and lease.opened.run != event.run):
@@ -366,25 +438,35 @@ def _reported(known: Leases, event: ShardsReported) -> Leases:
         lease, in_progress = _release_holders(lease, lambda other: other == holder)
         if holder in in_progress:
             known = dataclasses.replace(
-                known, in_progress={**known.in_progress, event.worker: (event.lease, in_progress[holder])}
+                known,
+                in_progress={**known.in_progress, event.worker: (event.lease, in_progress[holder])},
             )
     return _with(known, event.lease, lease)
 
 
-def _clear_in_progress(known: Leases, event: WorkerLeasing | ShardsReported) -> Mapping[str, tuple[str, int]]:
+def _clear_in_progress(
+    known: Leases, event: WorkerLeasing | ShardsReported
+) -> Mapping[str, tuple[str, int]]:
     """Clear the record of the work item that a worker was processing when it stopped, because it is running again."""
-    return {worker: in_progress for worker, in_progress in known.in_progress.items() if worker != event.worker}
+    return {
+        worker: in_progress
+        for worker, in_progress in known.in_progress.items()
+        if worker != event.worker
+    }
 
 
 def _release_dead_worker(known: Leases, worker: str, incarnation: int) -> Leases:
     """Requeue a dead worker's work items, and ignore any further reports from that process."""
     if worker not in known.nodes or incarnation <= known.gone.get(worker, 0):
         return known
-    return dataclasses.replace(_freed(known, worker, incarnation), gone={**known.gone, worker: incarnation})
+    return dataclasses.replace(
+        _freed(known, worker, incarnation), gone={**known.gone, worker: incarnation}
+    )
 
 
 def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
-    leases, in_progress = {}, dict(known.in_progress)
+    leases = {}
+    in_progress = dict(known.in_progress)
     for name, lease in known.leases.items():
         leases[name], unfinished = _release_holders(
             lease, lambda holder: holder[0] == worker and holder[1] <= incarnation
@@ -417,23 +499,28 @@ def _describe_worker_failure(event: WorkerExited) -> str:
 
 
 def _lapse(known: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
-    leases = {name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in known.leases.items()}
+    leases = {
+        name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in known.leases.items()
+    }
     return dataclasses.replace(known, leases=leases)
 
 
 def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
     """Read the results of a lease's completed work items (shards) from the event log.
 
-    A worker first publishes a result and then reports the shard as completed. The result is ignored if the shard had
-    been reassigned to a different worker by then.
+    A worker first publishes a result and then reports the shard as completed. The result is ignored
+    if the shard had been reassigned to a different worker by then.
 
     Returns:
-        The results by shard number, and the number of shards that were completed or failed permanently.
+        The results by shard number, and the number of shards that were completed or failed
+        permanently.
 
     Raises:
         StateError: If results are missing from the event log.
     """
-    known, given, found = Leases(), dict[Holder, list[ShardResult]](), dict[int, bytes]()
+    known = Leases()
+    given = dict[Holder, list[ShardResult]]()
+    found = dict[int, bytes]()
     for logged in log:
         event = logged.event
         if isinstance(event, ResultsPublished):
@@ -444,15 +531,22 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         known = apply_event(known, event)
         after = known.leases[lease].done if lease in known.leases else ()
         if isinstance(event, ShardsReported) and event.lease == lease:
-            received, accepted = given.pop((event.worker, event.incarnation), []), ranges.subtract(after, before)
+            received = given.pop((event.worker, event.incarnation), [])
+            accepted = ranges.subtract(after, before)
             if accepted and len(received) != event.results:
                 raise StateError(
-                    f"cannot collect the results of reknit.lease({lease!r}): {event.worker} published "
-                    f"{event.results} results, but some are missing from the event log"
+                    f"cannot collect the results of reknit.lease({lease!r}): {event.worker} "
+                    f"published {event.results} results, but some are missing from the event log"
                 )
-            found |= {result.number: result.value for result in received if ranges.contains(accepted, result.number)}
+            found |= {
+                result.number: result.value
+                for result in received
+                if ranges.contains(accepted, result.number)
+            }
         elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):
             # The lease was reset.
-            found = {number: value for number, value in found.items() if ranges.contains(after, number)}
+            found = {
+                number: value for number, value in found.items() if ranges.contains(after, number)
+            }
     one = known.leases.get(lease)
     return found, ranges.size(one.done) + ranges.size(one.failed_shards) if one is not None else 0

@@ -5,15 +5,18 @@ Example::
     proof = verify(await bus.backlog(job=job))
     print(proof.text())
 
-Each run has one history of committed steps, which is built from `shards.committed` events (*records*):
+Each run has one history of committed steps, which is built from `shards.committed` events
+(*records*):
 
-* A `checkpoint.restored` event rolls the history back. Later steps from earlier generations are discarded, even if
-  their records arrive afterward.
-* Identical records are deduplicated. They occur when a worker dies before its record is acknowledged.
-* If two records of a step have equal rolling hashes but different workers and generations, the step was recomputed with
-  a bitwise identical result, and the newer record is used.
+* A `checkpoint.restored` event rolls the history back. Later steps from earlier generations are
+  discarded, even if their records arrive afterward.
+* Identical records are deduplicated. They occur when a worker dies before its record is
+  acknowledged.
+* If two records of a step have equal rolling hashes but different workers and generations, the step
+  was recomputed with a bitwise identical result, and the newer record is used.
 * Any other overlap is a contradiction.
-* Steps that a restored checkpoint records as verified need no record, so a run can resume without its event log.
+* Steps that a restored checkpoint records as verified need no record, so a run can resume without
+  its event log.
 
 Use `read` for an event log that does not fit in memory.
 """
@@ -47,17 +50,23 @@ from .report import EpochProof, Proof
 
 MAX_PROBLEMS = 20  # Further problems are only counted.
 MAX_COUNTED = 1 << 25
-"""Maximum number of sample indices, over all epochs, that a verification generates and counts, at one byte each."""
+"""Maximum number of sample indices, over all epochs, that a verification generates and counts, at
+one byte each.
+"""
 _CHUNK = 1 << 15  # Indices per batch, chosen to fit in a CPU core's cache.
 RECENT = 2048
-"""Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late duplicates."""
-AREAS = ("checkpoint", "job", "shards", "worker", "world")  # The event categories that `Ledger.add` uses.
+"""Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
+duplicates.
+"""
+# The event categories that `Ledger.add` uses.
+AREAS = ("checkpoint", "job", "shards", "worker", "world")
 
 
 class Ledger:
     """Builds the history of committed steps for each run in an event log.
 
-    With a finite `recent`, memory use does not grow with the length of a run. See `StepHistory` for details.
+    With a finite `recent`, memory use does not grow with the length of a run. See `StepHistory` for
+    details.
     """
 
     def __init__(self, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
@@ -81,7 +90,8 @@ class Ledger:
         """
         if run and run not in self.lines:
             raise UsageError(
-                f"the event log has no run {run!r}", hint=f"available runs: {', '.join(self.lines) or 'none'}"
+                f"the event log has no run {run!r}",
+                hint=f"available runs: {', '.join(self.lines) or 'none'}",
             )
         return self.lines[run or next(reversed(self.lines))] if self.lines else None
 
@@ -117,7 +127,8 @@ class Ledger:
                 line.problems.append(f"the run configuration is invalid: {error}")
 
     def _adopt_from_world(self, line: StepHistory, members: list[tuple[str, int]]) -> None:
-        # The first worker to register may have been rejected, so use the configuration of an admitted worker.
+        # The first worker to register may have been rejected, so use the configuration of an
+        # admitted worker.
         if not line.begun:
             terms = next((self._terms[m] for m in members if m in self._terms), None)
             if terms is not None:
@@ -166,7 +177,9 @@ def _is_continuation(
         return False
 
 
-async def read(log: Callable[[Callable[[Logged], None]], Awaitable[object]], recent: int = RECENT) -> Ledger:
+async def read(
+    log: Callable[[Callable[[Logged], None]], Awaitable[object]], recent: int = RECENT
+) -> Ledger:
     """Build the history of committed training steps from an event log of any length, in bounded memory.
 
     `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
@@ -184,14 +197,16 @@ async def read(log: Callable[[Callable[[Logged], None]], Awaitable[object]], rec
         keep |= ledger.missed
 
 
-def verify(events: Iterable[Event | Logged], run: str = "", *, max_counted: int = MAX_COUNTED) -> Proof:
+def verify(
+    events: Iterable[Event | Logged], run: str = "", *, max_counted: int = MAX_COUNTED
+) -> Proof:
     """Verify that a run, by default the latest, used each sample exactly once per epoch.
 
     Args:
         events: The job's whole event log in order, as plain events or with their sequence numbers.
         run: ID of the run to verify.
-        max_counted: Maximum number of sample indices to generate and count. Further epochs rely on the sample order
-            being a permutation by construction.
+        max_counted: Maximum number of sample indices to generate and count. Further epochs rely on
+            the sample order being a permutation by construction.
     """
     ledger = Ledger()
     for number, item in enumerate(events, start=1):
@@ -213,12 +228,14 @@ def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     problems += [*_find_gaps(line), *_find_stale_records(line)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
-    schedule, spans = line.schedule, _proven_spans(line)
+    schedule = line.schedule
+    spans = _proven_spans(line)
     steps = sum(span.end - span.first for span in spans)
     if schedule is not None:
         if schedule.order == "drawn":
             epochs = _drawn_epochs(line, schedule)
-        elif schedule.order != "stream" and not schedule.endless:  # Otherwise the sample count is unknown.
+        elif schedule.order != "stream" and not schedule.endless:
+            # Otherwise the sample count is unknown.
             epochs = _epochs(schedule, spans, max_counted)
             repeats = [e.epoch for e in epochs if e.steps == e.of and not e.once]
             problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
@@ -253,15 +270,32 @@ def _proven_spans(line: StepHistory) -> list[Span]:
     """Return the committed steps, including those that only a restored checkpoint records as verified."""
     if not line.verified:
         return line.spans
-    stored = Span(first=0, end=line.verified, generation=0, owner=0, record=0, last_record=0, chains=array("Q"))
-    later = [span.part(max(span.first, stored.end), span.end) for span in line.spans if span.end > stored.end]
+    stored = Span(
+        first=0,
+        end=line.verified,
+        generation=0,
+        owner=0,
+        record=0,
+        last_record=0,
+        chains=array("Q"),
+    )
+    later = [
+        span.part(max(span.first, stored.end), span.end)
+        for span in line.spans
+        if span.end > stored.end
+    ]
     return [stored, *later]
 
 
-_CLAIMS = {"draws": "every generated micro-batch", "stream": "every micro-batch of each stream partition"}
+_CLAIMS = {
+    "draws": "every generated micro-batch",
+    "stream": "every micro-batch of each stream partition",
+}
 
 
-def _claim(schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: StepHistory) -> str:
+def _claim(
+    schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: StepHistory
+) -> str:
     """Return the phrase that names the verified data in the report, such as "every sample"."""
     if schedule is not None and schedule.order == "drawn":
         if any(epoch.how != "drawn" for epoch in epochs):
@@ -280,7 +314,11 @@ def _find_gaps(line: StepHistory) -> Iterator[str]:
     for span in _proven_spans(line):
         if at < span.first:
             steps = f"step {at}" if at + 1 == span.first else f"steps {at}..{span.first - 1}"
-            lost = "" if at else ": the earlier part of the event log was lost, or the sample ledger is full"
+            lost = (
+                ""
+                if at
+                else ": the earlier part of the event log was lost, or the sample ledger is full"
+            )
             yield f"no record of {steps}, although step {span.first} is committed{lost}"
         at = span.end
 
@@ -289,8 +327,9 @@ def _find_stale_records(line: StepHistory) -> Iterator[str]:
     for before, span in itertools.pairwise(line.spans):
         if span.generation < before.generation:
             yield (
-                f"record {span.record} commits step {span.first} in generation {span.generation}, although record "
-                f"{before.last_record} committed step {before.end - 1} in generation {before.generation}"
+                f"record {span.record} commits step {span.first} in generation {span.generation}, "
+                f"although record {before.last_record} committed step {before.end - 1} in "
+                f"generation {before.generation}"
             )
 
 
@@ -305,29 +344,46 @@ def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tupl
         yield epoch, [(first, end) for _, first, end in found]
 
 
-def _epochs(schedule: SampleSchedule, spans: Sequence[Span], max_counted: int) -> tuple[EpochProof, ...]:
-    size, proofs, budget = schedule.steps_per_epoch, [], max_counted
+def _epochs(
+    schedule: SampleSchedule, spans: Sequence[Span], max_counted: int
+) -> tuple[EpochProof, ...]:
+    size = schedule.steps_per_epoch
+    proofs = []
+    budget = max_counted
     for epoch, segments in _by_epoch(spans, size):
         steps = sum(end - first for first, end in segments)
-        samples = sum(min(end * schedule.batch, schedule.taken) - first * schedule.batch for first, end in segments)
+        samples = sum(
+            min(end * schedule.batch, schedule.taken) - first * schedule.batch
+            for first, end in segments
+        )
         complete = steps == size and samples == schedule.taken
         counted = schedule.samples <= budget
         if complete and counted:
             budget -= schedule.samples
         once = complete and (not counted or _all_distinct(schedule, epoch))
-        proofs.append(EpochProof(epoch, steps, size, samples, once, "counted" if counted else "order"))
+        proofs.append(
+            EpochProof(epoch, steps, size, samples, once, "counted" if counted else "order")
+        )
     return tuple(proofs)
 
 
 def _drawn_epochs(line: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the total and distinct sample counts that workers reported."""
-    size, proofs = schedule.steps_per_epoch, []
+    size = schedule.steps_per_epoch
+    proofs = []
     for epoch, segments in _by_epoch(_proven_spans(line), size):
-        steps, drawn = sum(end - first for first, end in segments), line.orders.get(epoch)
+        steps = sum(end - first for first, end in segments)
+        drawn = line.orders.get(epoch)
         complete = steps == size and drawn is not None
         once = complete and drawn is not None and drawn.samples == drawn.distinct
         samples = drawn.samples if complete and drawn is not None else 0
-        how = "unreported" if drawn is None else "drawn" if drawn.samples == drawn.distinct else "repeated"
+        how = (
+            "unreported"
+            if drawn is None
+            else "drawn"
+            if drawn.samples == drawn.distinct
+            else "repeated"
+        )
         proofs.append(EpochProof(epoch, steps, size, samples, once, how))
     return tuple(proofs)
 
@@ -349,8 +405,8 @@ def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
 def _check_completion(line: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
     """Check whether all training steps of a run were committed.
 
-    Returns a list of problems, which is non-empty if a completed run lacks steps, and a description of the steps that
-    have not run.
+    Returns a list of problems, which is non-empty if a completed run lacks steps, and a description
+    of the steps that have not run.
     """
     count = max(line.end, line.verified)
     if count >= schedule.steps:

@@ -32,16 +32,20 @@ class Proof:
 
     run: str = ""  # ID of the run, or empty if the event log has no runs.
     outcome: str = ""  # `completed`, `failed` or `stopped`, or empty if the run has not finished.
-    epochs: tuple[EpochProof, ...] = ()  # One entry for each epoch with at least one committed step.
+    # One entry for each epoch with at least one committed step.
+    epochs: tuple[EpochProof, ...] = ()
     steps: int = 0  # Number of committed steps, after rollbacks.
-    from_checkpoint: int = 0  # Those of the steps that a checkpoint records as verified, and the event log lacks.
+    # Those of the steps that a checkpoint records as verified, and the event log lacks.
+    from_checkpoint: int = 0
     steps_in_all: int = 0  # Total number of steps in the run's schedule, or 0 if unknown.
     samples: int = 0  # Number of samples in the committed steps.
     rollbacks: int = 0  # Number of restores after the run had committed steps.
-    lost_steps: int = 0  # Recorded steps that rollbacks discarded. Steps lost before being recorded are not counted.
+    # Recorded steps that rollbacks discarded. Steps lost before being recorded are not counted.
+    lost_steps: int = 0
     generations: int = 0  # Number of generations that contributed committed steps.
     computed_again: int = 0  # Micro-batches that were recomputed because their worker failed.
-    compared: int = 0  # Micro-batches that two workers computed redundantly, and that passed the comparison.
+    # Micro-batches that two workers computed redundantly, and that passed the comparison.
+    compared: int = 0
     duplicates: int = 0  # Steps that were recorded twice with identical contents.
     problems: tuple[str, ...] = ()  # One sentence for each violation that was found.
     missing: str = ""  # Description of the steps that have not run, if any.
@@ -68,7 +72,8 @@ class Proof:
         lines += [f"  {line}" for line in _epoch_lines(self.epochs)]
         if self.steps:
             of = f" of {self.steps_in_all}" if self.steps_in_all else ""
-            samples = f"{self.samples} samples, " if self.samples else ""  # The count may be unknown.
+            # The count may be unknown.
+            samples = f"{self.samples} samples, " if self.samples else ""
             lines.append(
                 f"  {self.steps}{of} steps, {samples}"
                 f"{format_count(self.generations, 'generation')}, "
@@ -79,7 +84,8 @@ class Proof:
             lines.append(f"  {earlier} verified when the restored checkpoint was saved")
         if self.rollbacks and not self.lost_steps:
             lines.append(
-                f"  resumed from a checkpoint {format_count(self.rollbacks, 'time')}; no recorded step was lost"
+                f"  resumed from a checkpoint {format_count(self.rollbacks, 'time')}; no recorded "
+                "step was lost"
             )
         elif self.rollbacks:
             lines.append(
@@ -96,18 +102,31 @@ class Proof:
             return f"VERIFICATION FAILED, {format_count(len(self.problems), 'problem')}"
         if not self.steps and not self.rollbacks:
             return "no step was committed, so there is nothing to verify"
-        # The event log has only sample indices. Contents are checked only where two workers computed the same slot.
+        # The event log has only sample indices. Contents are checked only where two workers
+        # computed the same slot.
         compared = (
             f"compared on {format_count(self.compared, 'micro-batch', 'micro-batches')}"
             if self.compared
             else "not compared"
         )
         content = f"contents {compared}"
-        if self.steps and self.steps == self.steps_in_all and all(epoch.steps == epoch.of for epoch in self.epochs):
-            return f"{self.claim} was used in exactly one committed step per epoch (checked by index; {content})"
+        if (
+            self.steps
+            and self.steps == self.steps_in_all
+            and all(epoch.steps == epoch.of for epoch in self.epochs)
+        ):
+            return (
+                f"{self.claim} was used in exactly one committed step per epoch (checked by "
+                f"index; {content})"
+            )
         if not self.steps_in_all and self.outcome == "completed":  # A stream that has ended.
-            return f"{self.claim} was used in exactly one committed step (checked by index; {content})"
-        return f"{self.claim} so far was used in exactly one committed step (checked by index; {content})"
+            return (
+                f"{self.claim} was used in exactly one committed step (checked by index; {content})"
+            )
+        return (
+            f"{self.claim} so far was used in exactly one committed step (checked by index; "
+            f"{content})"
+        )
 
 
 _HOW = {
@@ -123,12 +142,17 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
     verified = [epoch for epoch in epochs if epoch.once]
     lines = []
     if len(verified) > 5:  # Summarize many identical lines.
-        first, last = verified[0], verified[-1]
+        first = verified[0]
+        last = verified[-1]
         lines.append(
-            f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(verified)} verified, {first.samples} samples each"
+            f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(verified)} verified, "
+            f"{first.samples} samples each"
         )
         epochs = tuple(epoch for epoch in epochs if not epoch.once)
     for epoch in epochs:
         state = _HOW[epoch.how] if epoch.once or epoch.steps == epoch.of else "not complete"
-        lines.append(f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} samples, {state}")
+        lines.append(
+            f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} "
+            f"samples, {state}"
+        )
     return lines

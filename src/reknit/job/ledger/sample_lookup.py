@@ -27,7 +27,8 @@ class SampleUse:
     slot: int | None = None
     worker: str = ""
     generation: int | None = None
-    run: str = ""  # The run that committed the step, which may be an earlier run that this run resumed.
+    # The run that committed the step, which may be an earlier run that this run resumed.
+    run: str = ""
     missing: str = ""  # The reason if no worker used the sample.
 
 
@@ -40,7 +41,8 @@ def find_uses(line: StepHistory, sample: int) -> Iterator[SampleUse]:
     schedule = known_order(line)
     if not 0 <= sample < schedule.samples:
         raise UsageError(
-            f"sample index {sample} is out of range", hint=f"valid indices are 0 to {schedule.samples - 1}"
+            f"sample index {sample} is out of range",
+            hint=f"valid indices are 0 to {schedule.samples - 1}",
         )
     for epoch in range(-(-line.end // schedule.steps_per_epoch)):
         place = sample
@@ -50,16 +52,24 @@ def find_uses(line: StepHistory, sample: int) -> Iterator[SampleUse]:
 
 
 def known_order(line: StepHistory) -> SampleSchedule:
-    """Return the run's sample schedule. Raise `UsageError` if its sample order cannot be recomputed."""
+    """Return the run's sample schedule.
+
+    Raise `UsageError` if its sample order cannot be recomputed.
+    """
     schedule = line.schedule
     if schedule is None:
         raise UsageError(
-            "no worker has reported the size of the dataset yet", hint="try again after training has started"
+            "no worker has reported the size of the dataset yet",
+            hint="try again after training has started",
         )
     if schedule.order in _UNKNOWN:
         raise UsageError(
-            f"cannot determine from the event log where a sample was used: {_UNKNOWN[schedule.order]}",
-            hint="omit --sample to list which workers computed which steps, or log the indices in your script",
+            "cannot determine from the event log where a sample was used: "
+            f"{_UNKNOWN[schedule.order]}",
+            hint=(
+                "omit --sample to list which workers computed which steps, or log the indices in "
+                "your script"
+            ),
         )
     return schedule
 
@@ -75,5 +85,7 @@ def _find_use(line: StepHistory, epoch: int, position: int) -> SampleUse:
     span = line.at(step)
     if span is None:
         return SampleUse(epoch, step, slot, missing="no record of this step")
-    worker = next(worker for worker, first, end in line.known_owners[span.owner] if first <= slot < end)
+    worker = next(
+        worker for worker, first, end in line.known_owners[span.owner] if first <= slot < end
+    )
     return SampleUse(epoch, step, slot, worker, span.generation, line.run)

@@ -15,7 +15,9 @@ MIN_SAVING_SHARE = 0.05  # Snapshots take about 1.5 % of the time on purpose.
 MIN_NODE_FAILURES = 3
 
 
-def advise(report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_count: int) -> list[str]:
+def advise(
+    report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_count: int
+) -> list[str]:
     """Return suggestions for a job: first those about its correctness and its nodes, then the others by their gain.
 
     Args:
@@ -26,29 +28,39 @@ def advise(report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_
     advice = []
     if report["has_lost_events"]:
         advice.append(
-            "This report is incomplete, because the broker has lost its event log. It omits that outage and "
-            "everything before it. A separate control plane with a persistent disk keeps the history."
+            "This report is incomplete, because the broker has lost its event log. It omits that "
+            "outage and everything before it. A separate control plane with a persistent disk "
+            "keeps the history."
         )
-    if differing := [incident["number"] for incident in incidents if incident["resume"] == "differs"]:
+    if differing := [
+        incident["number"] for incident in incidents if incident["resume"] == "differs"
+    ]:
         advice.append(
-            f"The steps after incident {differing[0]} differed from the original ones, so State is probably "
-            "incomplete. `reknit status` shows the difference, and `--test-resume` verifies a correction."
+            f"The steps after incident {differing[0]} differed from the original ones, so State "
+            "is probably incomplete. `reknit status` shows the difference, and `--test-resume` "
+            "verifies a correction."
         )
     if report["goodput_is_upper_bound"] and incidents:
         advice.append(
-            f"The script has been interrupted {format_count(len(incidents), 'time')}, and the steps that it repeated "
-            "are unknown. With `reknit.State`, a restart resumes from memory, and this report counts those steps."
+            f"The script has been interrupted {format_count(len(incidents), 'time')}, and the "
+            "steps that it repeated are unknown. With `reknit.State`, a restart resumes from "
+            "memory, and this report counts those steps."
         )
     failures = sum(node["failures"] for node in report["nodes"])
     advice += [
-        f"Node {node['node']} caused {node['failures']} of {failures} failures. Examine it, remove it with "
-        f"`reknit drain {node['node']}`, or let `--health-check` test it after each failure."
+        f"Node {node['node']} caused {node['failures']} of {failures} failures. Examine it, "
+        f"remove it with `reknit drain {node['node']}`, or let `--health-check` test it after "
+        "each failure."
         for node in report["nodes"]
-        if node_count > 1 and node["failures"] >= MIN_NODE_FAILURES and 2 * node["failures"] > failures
+        if node_count > 1
+        and node["failures"] >= MIN_NODE_FAILURES
+        and 2 * node["failures"] > failures
     ]
     costs = sorted(_avoidable_costs(report, incidents, node_count), reverse=True)
     least = MIN_SHARE * report["wall_seconds"]
-    return advice + [text.format(format_duration(seconds)) for seconds, text in costs if seconds > least]
+    return advice + [
+        text.format(format_duration(seconds)) for seconds, text in costs if seconds > least
+    ]
 
 
 def _avoidable_costs(
@@ -57,11 +69,14 @@ def _avoidable_costs(
     """Yield the seconds that each cause has cost, and a suggestion with a placeholder for that duration."""
 
     def seconds(phase: str, kinds: Collection[str]) -> float:
-        phases = (one for incident in incidents if incident["kind"] in kinds for one in incident["phases"])
+        phases = (
+            one for incident in incidents if incident["kind"] in kinds for one in incident["phases"]
+        )
         return float(sum(one["seconds"] for one in phases if one["phase"] == phase))
 
     is_ring = report["mode"] == "ring"
-    # After a failed run, or the stop of its only node, a job waits for its scheduler. A spare does not shorten that.
+    # After a failed run, or the stop of its only node, a job waits for its scheduler. A spare does
+    # not shorten that.
     kinds = {"node lost", "resize"}
     if node_count > 1:
         kinds |= {"preemption", "stop"}
@@ -77,7 +92,10 @@ def _avoidable_costs(
             "status` that the standbys are ready. A spare node helps if nodes fail the check."
         ),
     )
-    yield seconds("detection", {"hang"}), "Detecting hangs took {}. Set or lower `--stuck-after` to end them sooner."
+    yield (
+        seconds("detection", {"hang"}),
+        "Detecting hangs took {}. Set or lower `--stuck-after` to end them sooner.",
+    )
     yield (
         seconds("repeated_steps", {"preemption", "stop"}),
         (
@@ -85,7 +103,11 @@ def _avoidable_costs(
             "checkpoint, or lower `--checkpoint-every`."
         ),
     )
-    remedy = "Lower `--checkpoint-every`." if is_ring else "Take snapshots more often with `State(snapshot_every=...)`."
+    remedy = (
+        "Lower `--checkpoint-every`."
+        if is_ring
+        else "Take snapshots more often with `State(snapshot_every=...)`."
+    )
     yield seconds("repeated_steps", FAILURES), f"Repeating steps after failures took {{}}. {remedy}"
     if not is_ring:
         yield (
@@ -101,4 +123,7 @@ def _avoidable_costs(
         )
     saving = next(phase for phase in report["phases"] if phase["phase"] == "saving")
     if (saving["share"] or 0.0) > MIN_SAVING_SHARE:
-        yield saving["seconds"], "Saving took {}. A longer `--checkpoint-every-seconds` reduces that time."
+        yield (
+            saving["seconds"],
+            "Saving took {}. A longer `--checkpoint-every-seconds` reduces that time.",
+        )

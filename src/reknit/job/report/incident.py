@@ -1,4 +1,7 @@
-"""An interruption of training, and its division into phases. Times are Unix times on the broker's clock."""
+"""An interruption of training, and its division into phases.
+
+Times are Unix times on the broker's clock.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,16 @@ Phase = Literal[
     "saving",
 ]
 Kind = Literal[
-    "start", "end", "failure", "hang", "node lost", "rollback", "resize", "planned restart", "preemption", "stop"
+    "start",
+    "end",
+    "failure",
+    "hang",
+    "node lost",
+    "rollback",
+    "resize",
+    "planned restart",
+    "preemption",
+    "stop",
 ]
 
 FAILURES: frozenset[Kind] = frozenset({"failure", "hang", "node lost"})
@@ -31,7 +43,8 @@ class Mark(NamedTuple):
 
     phase: Phase
     at: float
-    has_nodes: bool = True  # False while the job waits for its scheduler, and therefore occupies no node.
+    # False while the job waits for its scheduler, and therefore occupies no node.
+    has_nodes: bool = True
 
 
 class Span(NamedTuple):
@@ -60,7 +73,8 @@ class Incident:
     generation: int = 0  # Ring mode: the first generation after the disruption.
     marks: tuple[Mark, ...] = ()
     last_step: int | None = None  # The number of steps that were complete at `start`.
-    saving_before: float = 0.0  # Seconds for which saving blocked training since the previous incident.
+    # Seconds for which saving blocked training since the previous incident.
+    saving_before: float = 0.0
     saving_after: float = 0.0  # Seconds for which it blocked the ranks after `start`.
     first_step_at: float | None = None  # The end of the first step after the disruption.
     step_seconds: float | None = None  # The duration of a normal step.
@@ -68,8 +82,10 @@ class Incident:
     recovered_at: float | None = None  # Set by the last event of the recovery.
     verdict: str | None = None  # The result of comparing the repeated steps with the original ones.
     compared_steps: int = 0
-    reached_step: int | None = None  # Restart mode: the number of steps that are complete when the incident ends.
-    abandoned_steps: range | None = None  # The steps that an operator's rollback has abandoned, counted from 0.
+    # Restart mode: the number of steps that are complete when the incident ends.
+    reached_step: int | None = None
+    # The steps that an operator's rollback has abandoned, counted from 0.
+    abandoned_steps: range | None = None
 
     def enter(self, phase: Phase, at: float, *, has_nodes: bool = True) -> Incident:
         """Return the incident with a further phase, unless it is in that phase already."""
@@ -82,8 +98,18 @@ class Incident:
 
         ``step_seconds`` is used if the incident does not know the duration of a normal step.
         """
-        first: Phase = "startup" if self.kind == "start" else "detection" if self.kind in FAILURES else "stopping"
-        marks = [Mark("saving", self.start), Mark(first, self.start + self.saving_after), *self.marks]
+        first: Phase = (
+            "startup"
+            if self.kind == "start"
+            else "detection"
+            if self.kind in FAILURES
+            else "stopping"
+        )
+        marks = [
+            Mark("saving", self.start),
+            Mark(first, self.start + self.saving_after),
+            *self.marks,
+        ]
         end = limit if self.recovered_at is None else self.recovered_at
         if self.first_step_at is not None:
             # The time by which the first step exceeds a normal one belongs to the phase before it.
@@ -94,34 +120,54 @@ class Incident:
             else:
                 end = step_start
         end = max(start, min(end, limit))
-        # The request for a graceful stop precedes the last step, for example, so the marks may be out of order.
-        times = [min(at, end) for at in itertools.accumulate((mark.at for mark in marks[1:]), max, initial=start)]
-        spans = (Span(m.phase, a, b, m.has_nodes) for m, a, b in zip(marks, times, [*times[1:], end], strict=True))
+        # The request for a graceful stop precedes the last step, for example, so the marks may be
+        # out of order.
+        times = [
+            min(at, end)
+            for at in itertools.accumulate((mark.at for mark in marks[1:]), max, initial=start)
+        ]
+        spans = (
+            Span(m.phase, a, b, m.has_nodes)
+            for m, a, b in zip(marks, times, [*times[1:], end], strict=True)
+        )
         return [span for span in spans if span.seconds > 0]
 
 
-def divide(incidents: Sequence[Incident], until: float, step_seconds: float | None = None) -> Iterator[list[Span]]:
-    """Yield the phases of each of a job's incidents up to a time. An incident ends when the next one starts."""
+def divide(
+    incidents: Sequence[Incident], until: float, step_seconds: float | None = None
+) -> Iterator[list[Span]]:
+    """Yield the phases of each of a job's incidents up to a time.
+
+    An incident ends when the next one starts.
+    """
     for incident, (start, limit) in zip(incidents, _periods(incidents, until), strict=True):
         yield incident.spans(start, limit, step_seconds)
 
 
-def abandoned_seconds(incidents: Sequence[Incident], until: float, step_seconds: float | None = None) -> float:
+def abandoned_seconds(
+    incidents: Sequence[Incident], until: float, step_seconds: float | None = None
+) -> float:
     """Return the training time that rollbacks have abandoned, assuming a constant speed between two incidents."""
     seconds = 0.0
     kept_step = math.inf
     last_step = 0
     periods = zip(itertools.pairwise(incidents), _periods(incidents, until), strict=False)
     for (incident, following), (start, limit) in reversed(list(periods)):
-        # If no rank has reported its last step, the training time ends at the state that the next attempt has found.
+        # If no rank has reported its last step, the training time ends at the state that the next
+        # attempt has found.
         found_step = following.reached_step
         if following.abandoned_steps is not None:
             kept_step = min(kept_step, following.abandoned_steps.start)
             found_step = following.abandoned_steps.stop
-        last_step = next(step for step in (following.last_step, found_step, last_step) if step is not None)
+        last_step = next(
+            step for step in (following.last_step, found_step, last_step) if step is not None
+        )
         if incident.reached_step is None or last_step <= max(kept_step, incident.reached_step):
             continue
-        lost = sum(span.seconds for span in incident.spans(start, limit, step_seconds)) + following.saving_before
+        lost = (
+            sum(span.seconds for span in incident.spans(start, limit, step_seconds))
+            + following.saving_before
+        )
         share = min(1.0, (last_step - kept_step) / (last_step - incident.reached_step))
         seconds += share * max(0.0, limit - start - lost)
     return seconds

@@ -35,25 +35,34 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     elif isinstance(event, JobFinished) and status.finished is event:
         timeline = _finished(timeline, event, status, at)
     else:
-        timeline = (ring_mode if status.mode == "ring" else restart_mode).apply_event(timeline, event, status, at)
+        timeline = (ring_mode if status.mode == "ring" else restart_mode).apply_event(
+            timeline, event, status, at
+        )
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
     # Services and users also publish events about a job that has no nodes.
-    is_external = isinstance(event, Alert | AlertSilenced) or (isinstance(event, AgentLeft) and event.arrival > 0)
+    is_external = isinstance(event, Alert | AlertSilenced) or (
+        isinstance(event, AgentLeft) and event.arrival > 0
+    )
     return timeline if is_external else dataclasses.replace(timeline, latest=at)
 
 
 def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
-    first_run, is_ring = spec.first_run or spec.run, spec.mode == "ring"
+    first_run = spec.first_run or spec.run
+    is_ring = spec.mode == "ring"
     if first_run != timeline.first_run:
         return Timeline((spec.run,), first_run, (Incident("start", at, at),), counts_steps=is_ring)
     left_at = timeline.ended or timeline.latest
     timeline = restart_mode.forget_attempt(restart_mode.disrupt(timeline, left_at))
     if timeline.incident.recovered_at is not None:
         timeline = ring_mode.disrupt(timeline, left_at)
-    incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False).enter("startup", at)
+    incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False).enter(
+        "startup", at
+    )
     if incident.kind not in {"start", "stop", "preemption", "rollback", *FAILURES}:
-        incident = dataclasses.replace(incident, kind="preemption", cause="the job was submitted again", node="")
+        incident = dataclasses.replace(
+            incident, kind="preemption", cause="the job was submitted again", node=""
+        )
     timeline = timeline.with_incident(dataclasses.replace(incident, generation=0))
     return dataclasses.replace(timeline, runs=(*timeline.runs, spec.run), ended=None)
 
@@ -62,7 +71,8 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
     is_abandoned = not has_nodes or (attempt is not None and not attempt.disrupted)
-    if is_abandoned and event.outcome == "stopped":  # Its nodes disappeared, possibly days before somebody ended it.
+    # Its nodes disappeared, possibly days before somebody ended it.
+    if is_abandoned and event.outcome == "stopped":
         at = timeline.latest
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
@@ -70,13 +80,19 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
         timeline = ring_mode.disrupt(timeline, at)
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in {"start", "rollback", *FAILURES}:
-        # A preempted run ends only when it is replaced, so the events before that tell more about the cause.
+        # A preempted run ends only when it is replaced, so the events before that tell more about
+        # the cause.
         cause = event.reason if status.stopping else timeline.incident.cause or event.reason
-        timeline = timeline.amend(kind="stop" if status.stopping else "preemption", cause=cause, node="")
+        timeline = timeline.amend(
+            kind="stop" if status.stopping else "preemption", cause=cause, node=""
+        )
     elif event.numerical_fault is not None:
-        timeline = timeline.amend(kind="failure", cause=event.reason, node="")  # The data may be the cause.
+        # The data may be the cause.
+        timeline = timeline.amend(kind="failure", cause=event.reason, node="")
     elif event.outcome == "failed" and kind in ("start", "end"):
         worker = status.workers.get(event.root_worker)
         timeline = timeline.begin("failure", at, at) if kind == "start" else timeline
-        timeline = timeline.amend(kind="failure", cause=event.reason, node=worker.node if worker else "")
+        timeline = timeline.amend(
+            kind="failure", cause=event.reason, node=worker.node if worker else ""
+        )
     return dataclasses.replace(timeline, ended=at)

@@ -25,11 +25,18 @@ from .timeline import Attempt, Timeline
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
-    """Return the timeline after an event that the broker stored at a given time. ``status`` includes the event."""
+    """Return the timeline after an event that the broker stored at a given time.
+
+    ``status`` includes the event.
+    """
     attempt = timeline.attempt
     match event:
         case WorldChanged() if status.world is event:
-            timeline = _started(timeline, event, at) if event.status == "running" else _paused(timeline, event, at)
+            timeline = (
+                _started(timeline, event, at)
+                if event.status == "running"
+                else _paused(timeline, event, at)
+            )
         case _ if attempt is None:
             pass
         case WorkerLeaving() if (event.worker, event.incarnation) in attempt.running:
@@ -37,15 +44,26 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
             timeline = _planned(disrupt(timeline, at), event.reason, node)
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
             timeline = _exited(disrupt(timeline, at), event, at)
-        case LastStepReported() if (event.run, event.generation) == (status.run, attempt.generation):
+        case LastStepReported() if (event.run, event.generation) == (
+            status.run,
+            attempt.generation,
+        ):
             timeline = _last_step(disrupt(timeline, at), attempt, event, at)
         case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
             timeline = _failed(disrupt(timeline, at), event, attempt, at)
-        case MilestoneReached() if (event.run, event.generation) == (status.run, attempt.generation):
+        case MilestoneReached() if (event.run, event.generation) == (
+            status.run,
+            attempt.generation,
+        ):
             timeline = _milestone(timeline, attempt, event, at)
         case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
-            timeline = timeline.amend(_recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps)
-        case NumericalFaultReported() if (event.run, event.generation) == (status.run, attempt.generation):
+            timeline = timeline.amend(
+                _recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps
+            )
+        case NumericalFaultReported() if (event.run, event.generation) == (
+            status.run,
+            attempt.generation,
+        ):
             timeline = _numerical_fault(timeline, attempt, event, at)
         case HistoryChanged() if (event.run, event.generation) == (status.run, attempt.generation):
             timeline = _history_changed(timeline, attempt, event, at)
@@ -55,17 +73,29 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
 
 def disrupt(timeline: Timeline, at: float) -> Timeline:
-    """Start the incident that ends the running attempt, unless it has started. Later events tell its kind."""
+    """Start the incident that ends the running attempt, unless it has started.
+
+    Later events tell its kind.
+    """
     if timeline.attempt is None or timeline.attempt.disrupted:
         return timeline
-    timeline = dataclasses.replace(timeline, attempt=dataclasses.replace(timeline.attempt, disrupted=True))
+    timeline = dataclasses.replace(
+        timeline, attempt=dataclasses.replace(timeline.attempt, disrupted=True)
+    )
     timeline = timeline.begin("end", at, at)
     return timeline.with_incident(timeline.incident.enter("stopping", at))
 
 
 def forget_attempt(timeline: Timeline) -> Timeline:
-    """Conclude the latest attempt. If no rank has reported its last step, all steps since a checkpoint are lost."""
-    if timeline.attempt is not None and timeline.incident.last_step is None and timeline.progress_at is not None:
+    """Conclude the latest attempt.
+
+    If no rank has reported its last step, all steps since a checkpoint are lost.
+    """
+    if (
+        timeline.attempt is not None
+        and timeline.incident.last_step is None
+        and timeline.progress_at is not None
+    ):
         timeline = timeline.amend(start=timeline.progress_at)
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
@@ -76,11 +106,20 @@ def _recovery(attempt: Attempt) -> int:
 
 
 def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
-    previous, timeline = timeline.attempt, forget_attempt(disrupt(timeline, at))
+    previous = timeline.attempt
+    timeline = forget_attempt(disrupt(timeline, at))
     nodes = tuple(member.node for member in world.members)
     if previous is not None and previous.nodes != nodes:
-        timeline = dataclasses.replace(timeline, step_seconds=None) if len(previous.nodes) != len(nodes) else timeline
-        timeline = timeline.amend(kind="resize") if timeline.incident.kind == "planned restart" else timeline
+        timeline = (
+            dataclasses.replace(timeline, step_seconds=None)
+            if len(previous.nodes) != len(nodes)
+            else timeline
+        )
+        timeline = (
+            timeline.amend(kind="resize")
+            if timeline.incident.kind == "planned restart"
+            else timeline
+        )
     timeline = timeline.with_incident(timeline.incident.enter("setup", at))
     if not timeline.counts_steps:  # No milestone may follow.
         timeline = timeline.amend(recovered_at=at)
@@ -99,7 +138,11 @@ def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
 
 def _planned(timeline: Timeline, cause: str, node: str) -> Timeline:
     is_unexplained = timeline.incident.kind == "end"
-    return timeline.amend(kind="planned restart", cause=cause, node=node) if is_unexplained else timeline
+    return (
+        timeline.amend(kind="planned restart", cause=cause, node=node)
+        if is_unexplained
+        else timeline
+    )
 
 
 def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
@@ -110,14 +153,18 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
     timeline = dataclasses.replace(timeline, attempt=attempt)
     if not event.expected and timeline.incident.kind not in {"rollback", *FAILURES}:
         # `worker.failed` will name the root cause.
-        timeline = timeline.amend(kind="failure", cause=f"{event.worker} has exited", node=event.node)
+        timeline = timeline.amend(
+            kind="failure", cause=f"{event.worker} has exited", node=event.node
+        )
     # The ranks of a job that has completed or stopped are not replaced.
     if not attempt.running and timeline.incident.kind != "end":
         timeline = timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
     return timeline
 
 
-def _last_step(timeline: Timeline, attempt: Attempt, event: LastStepReported, reported_at: float) -> Timeline:
+def _last_step(
+    timeline: Timeline, attempt: Attempt, event: LastStepReported, reported_at: float
+) -> Timeline:
     """Record when training stopped, and derive the duration of a normal step from the attempt that has ended."""
     step = event.step or 0
     known = timeline.incident.last_step
@@ -134,50 +181,73 @@ def _last_step(timeline: Timeline, attempt: Attempt, event: LastStepReported, re
     recovery = timeline.incidents[-2]
     if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
-    seconds = max(0.0, at - recovery.first_step_at - event.saving_before) / (step - attempt.first_step)
-    return dataclasses.replace(timeline.amend(-2, step_seconds=recovery.step_seconds or seconds), step_seconds=seconds)
+    seconds = max(0.0, at - recovery.first_step_at - event.saving_before) / (
+        step - attempt.first_step
+    )
+    return dataclasses.replace(
+        timeline.amend(-2, step_seconds=recovery.step_seconds or seconds), step_seconds=seconds
+    )
 
 
 def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float) -> Timeline:
     node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.signature.startswith("hang "):
         return timeline.amend(kind="hang", cause=event.error, node=node)
-    # The root cause of any other failure is published when no rank is left. A lost node reports no exits.
+    # The root cause of any other failure is published when no rank is left. A lost node reports no
+    # exits.
     kind: Kind = "node lost" if (event.worker, event.incarnation) in attempt.running else "failure"
     timeline = timeline.amend(kind=kind, cause=event.error, node=node)
     return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
 
 
-def _numerical_fault(timeline: Timeline, attempt: Attempt, report: NumericalFaultReported, at: float) -> Timeline:
+def _numerical_fault(
+    timeline: Timeline, attempt: Attempt, report: NumericalFaultReported, at: float
+) -> Timeline:
     """Start the incident of a rollback, or add the result of its replay."""
     details = {"cause": describe_report(report), "node": report.fault.node or ""}
     if report.ends_attempt:
         timeline = disrupt(timeline, at)
-        return timeline if timeline.incident.kind == "rollback" else timeline.amend(-1, kind="rollback", **details)
-    is_result = report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
+        return (
+            timeline
+            if timeline.incident.kind == "rollback"
+            else timeline.amend(-1, kind="rollback", **details)
+        )
+    is_result = (
+        report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
+    )
     return timeline.amend(_recovery(attempt), **details) if is_result else timeline
 
 
-def _history_changed(timeline: Timeline, attempt: Attempt, event: HistoryChanged, at: float) -> Timeline:
+def _history_changed(
+    timeline: Timeline, attempt: Attempt, event: HistoryChanged, at: float
+) -> Timeline:
     """Show an operator's rollback, without hiding a failure or a stop that has preceded it."""
     if (step := event.request.rollback_to) is None:
         return timeline
     cause = f"an operator rolled back from step {event.previous_step} to step {step}"
     abandoned = range(step, event.previous_step)
     if attempt.disrupted or timeline.incident.kind in {"planned restart", "preemption"}:
-        return timeline.amend(_recovery(attempt), kind="rollback", cause=cause, node="", abandoned_steps=abandoned)
+        return timeline.amend(
+            _recovery(attempt), kind="rollback", cause=cause, node="", abandoned_steps=abandoned
+        )
     timeline = timeline.begin("rollback", at, at, cause=cause, abandoned_steps=abandoned)
     return timeline.with_incident(timeline.incident.enter("restoring", at))
 
 
-def _milestone(timeline: Timeline, attempt: Attempt, event: MilestoneReached, at: float) -> Timeline:
+def _milestone(
+    timeline: Timeline, attempt: Attempt, event: MilestoneReached, at: float
+) -> Timeline:
     # Rank 0 may reach a milestone after another rank has failed.
     incident = timeline.incidents[_recovery(attempt)]
     match event.milestone:
         case "setup":
             incident = dataclasses.replace(incident.enter("restoring", at), recovered_at=None)
         case "restore":
-            is_known = event.repeated_steps > 0 or incident.last_step is not None or incident.kind == "start"
+            is_known = (
+                event.repeated_steps > 0
+                or incident.last_step is not None
+                or incident.kind == "start"
+            )
             incident = dataclasses.replace(
                 incident.enter("setup", at),
                 repeated_steps=event.repeated_steps if is_known else None,
@@ -185,9 +255,13 @@ def _milestone(timeline: Timeline, attempt: Attempt, event: MilestoneReached, at
                 verdict="not compared" if event.step and event.repeated_steps else None,
             )
         case "first_step":
-            incident = dataclasses.replace(incident, first_step_at=at, step_seconds=timeline.step_seconds)
+            incident = dataclasses.replace(
+                incident, first_step_at=at, step_seconds=timeline.step_seconds
+            )
             attempt = dataclasses.replace(attempt, first_step=event.step)
-    if event.milestone == "repeated_steps" or (event.milestone == "first_step" and not incident.repeated_steps):
+    if event.milestone == "repeated_steps" or (
+        event.milestone == "first_step" and not incident.repeated_steps
+    ):
         incident = dataclasses.replace(incident, recovered_at=at)
         attempt = dataclasses.replace(attempt, saving_in_recovery=event.saving_seconds)
     timeline = timeline.with_incident(incident, _recovery(attempt))

@@ -1,7 +1,7 @@
 """Derives the incidents of a job in ring mode from its events.
 
-Each membership change is an incident. The records of committed steps tell when it started and ended. They are published
-in batches, so a record may arrive after later membership changes.
+Each membership change is an incident. The records of committed steps tell when it started and
+ended. They are published in batches, so a record may arrive after later membership changes.
 """
 
 from __future__ import annotations
@@ -27,17 +27,24 @@ from .timeline import Timeline
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
-    """Return the timeline after an event that the broker stored at a given time. ``status`` includes the event."""
+    """Return the timeline after an event that the broker stored at a given time.
+
+    ``status`` includes the event.
+    """
     match event:
         case StepsCommitted() if event.run == status.run:
             return _committed(timeline, event, at - event.age)
         case CheckpointCommitted() if _is_training(timeline):
-            return dataclasses.replace(timeline, saving_seconds=timeline.saving_seconds + event.cost)
+            return dataclasses.replace(
+                timeline, saving_seconds=timeline.saving_seconds + event.cost
+            )
         case WorldChanged() if status.world is event and event.status != "finished":
             return _update_phase(_changed(timeline, event, status, at), status, at)
         case AgentLeft() if status.interrupted:
             return _interrupted(timeline, event, status, at)
-        case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited() if not _has_ring(timeline, status):
+        case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited() if not _has_ring(
+            timeline, status
+        ):
             return _update_phase(timeline, status, at)
     return timeline
 
@@ -51,7 +58,9 @@ def disrupt(timeline: Timeline, at: float, generation: int = sys.maxsize) -> Tim
 def is_paused(timeline: Timeline) -> bool:
     """Return whether the latest incident has not reached the formation of a new ring."""
     incident = timeline.incident
-    return incident.first_step_at is None and not (incident.marks and incident.marks[-1].phase == "restoring")
+    return incident.first_step_at is None and not (
+        incident.marks and incident.marks[-1].phase == "restoring"
+    )
 
 
 def _is_training(timeline: Timeline) -> bool:
@@ -68,7 +77,8 @@ def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float)
     worker = status.workers.get(next(iter(world.removed or world.added), ""))
     node = worker.node if worker is not None else ""
     kind: Kind = "resize"
-    # The departure of the last worker is not a planned change, because no ring is left to finish a step.
+    # The departure of the last worker is not a planned change, because no ring is left to finish a
+    # step.
     has_left = bool(world.removed) and not world.evidence
     if not world.planned and not has_left and (world.removed or not world.added):
         is_stuck = any(evidence.source in ("progress", "frozen") for evidence in world.evidence)
@@ -79,17 +89,22 @@ def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float)
 
 def _interrupted(timeline: Timeline, event: AgentLeft, status: Status, at: float) -> Timeline:
     if not is_paused(timeline):
-        timeline = disrupt(timeline, at, status.world.generation + 1 if status.world is not None else 0)
+        timeline = disrupt(
+            timeline, at, status.world.generation + 1 if status.world is not None else 0
+        )
     incident = timeline.incident
     if incident.kind not in {"start", *FAILURES}:
-        incident = dataclasses.replace(incident, kind="preemption", cause=f"all nodes left: {event.reason}", node="")
+        incident = dataclasses.replace(
+            incident, kind="preemption", cause=f"all nodes left: {event.reason}", node=""
+        )
     # Nodes that were killed are reported only when the job is submitted again.
     left_at = incident.start if event.arrival else at
     return timeline.with_incident(incident.enter("waiting_for_nodes", left_at, has_nodes=False))
 
 
 def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
-    incident, world = timeline.incident, status.world
+    incident = timeline.incident
+    world = status.world
     if status.interrupted:
         return timeline
     if world is not None and world.status == "running" and world.generation >= incident.generation:
@@ -112,15 +127,21 @@ def _committed(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline
         index -= 1
     incident = timeline.incidents[index]
     if incident.recovered_at is None or incident.step_seconds is None:
-        timeline = timeline.with_incident(_recover(incident, event, at, timeline.reached, step_seconds), index)
+        timeline = timeline.with_incident(
+            _recover(incident, event, at, timeline.reached, step_seconds), index
+        )
     reached = max(timeline.reached, event.last + 1)
     return dataclasses.replace(timeline, reached=reached, progress_at=at, step_seconds=step_seconds)
 
 
-def _recover(incident: Incident, event: StepsCommitted, at: float, reached: int, seconds: float | None) -> Incident:
+def _recover(
+    incident: Incident, event: StepsCommitted, at: float, reached: int, seconds: float | None
+) -> Incident:
     if incident.first_step_at is None:
         repeated = max(0, reached - event.first)
-        incident = dataclasses.replace(incident, first_step_at=at - event.seconds, repeated_steps=repeated)
+        incident = dataclasses.replace(
+            incident, first_step_at=at - event.seconds, repeated_steps=repeated
+        )
     if incident.recovered_at is None and event.last + 1 >= reached:
         new_steps = event.last + 1 - max(reached, event.first)
         incident = dataclasses.replace(incident, recovered_at=at - new_steps * (seconds or 0.0))

@@ -37,7 +37,8 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     Args:
         timeline: The job's timeline.
         status: The job's status, including heartbeats if it is running.
-        now: The Unix time on the broker's clock. With None, the report ends at the job's latest event.
+        now: The Unix time on the broker's clock. With None, the report ends at the job's latest
+            event.
 
     Returns:
         The document that docs/reference/report.md describes. An unknown value is None.
@@ -46,7 +47,9 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     until = timeline.ended or max(timeline.latest, now if now is not None and is_running else 0.0)
     heartbeat = _first_rank(timeline, status)
     step_seconds = heartbeat.step_seconds if heartbeat is not None else None
-    divided = list(zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True))
+    divided = list(
+        zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
+    )
     wall = until - timeline.incidents[0].start if timeline.incidents else 0.0
     seconds = dict.fromkeys(get_args(Phase), 0.0)
     for _, spans in divided:
@@ -55,13 +58,23 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     seconds["repeated_steps"] += abandoned_seconds(timeline.incidents, until, step_seconds)
     between_incidents = max(0.0, wall - sum(seconds.values()))
     saving = min(between_incidents, _saving_between_incidents(timeline, heartbeat))
-    seconds = {"training": between_incidents - saving, **seconds, "saving": seconds["saving"] + saving}
+    seconds = {
+        "training": between_incidents - saving,
+        **seconds,
+        "saving": seconds["saving"] + saving,
+    }
     incidents = [
-        _describe(timeline, status, number, spans, ongoing=is_running and incident is timeline.incident)
+        _describe(
+            timeline, status, number, spans, ongoing=is_running and incident is timeline.incident
+        )
         for number, (incident, spans) in enumerate(divided)
         if incident.kind not in ("start", "end")
     ]
-    unknown = () if timeline.counts_steps else {phase for phase in _KNOWN_ONLY_WITH_STEPS if not seconds[phase]}
+    unknown = (
+        ()
+        if timeline.counts_steps
+        else {phase for phase in _KNOWN_ONLY_WITH_STEPS if not seconds[phase]}
+    )
     report = {
         "job": status.job,
         "runs": list(timeline.runs),
@@ -73,7 +86,9 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         "goodput": seconds["training"] / wall if wall > 0 and not status.ringless else None,
         "goodput_is_upper_bound": not timeline.counts_steps,
         "has_lost_events": timeline.has_lost_events,
-        "seconds_without_nodes": sum(span.seconds for _, spans in divided for span in spans if not span.has_nodes),
+        "seconds_without_nodes": sum(
+            span.seconds for _, spans in divided for span in spans if not span.has_nodes
+        ),
         "phases": [
             {
                 "phase": phase,
@@ -102,17 +117,25 @@ def _first_rank(timeline: Timeline, status: Status) -> WorkerHeartbeat | None:
 
 
 def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | None) -> float:
-    seconds = timeline.saving_seconds + sum(incident.saving_before for incident in timeline.incidents)
+    seconds = timeline.saving_seconds + sum(
+        incident.saving_before for incident in timeline.incidents
+    )
     if heartbeat is None or timeline.attempt is None or timeline.attempt.saving_in_recovery is None:
         return seconds
     return seconds + max(0.0, heartbeat.saving_seconds - timeline.attempt.saving_in_recovery)
 
 
-def _describe(timeline: Timeline, status: Status, number: int, spans: list[Span], *, ongoing: bool) -> dict[str, Any]:
+def _describe(
+    timeline: Timeline, status: Status, number: int, spans: list[Span], *, ongoing: bool
+) -> dict[str, Any]:
     incident: Incident = timeline.incidents[number]
-    is_traced = status.mode != "ring" and (incident.recovered_at is not None or incident is not timeline.incident)
+    is_traced = status.mode != "ring" and (
+        incident.recovered_at is not None or incident is not timeline.incident
+    )
     # The next submission would relabel this incident in the same way.
-    has_ended_run = status.interrupted and incident is timeline.incident and incident.kind == "planned restart"
+    has_ended_run = (
+        status.interrupted and incident is timeline.incident and incident.kind == "planned restart"
+    )
     return {
         "number": number,
         "kind": "preemption" if has_ended_run else incident.kind,
@@ -124,9 +147,16 @@ def _describe(timeline: Timeline, status: Status, number: int, spans: list[Span]
         "repeated_steps": incident.repeated_steps,
         "resume": incident.verdict,
         "compared_steps": incident.compared_steps,
-        "trace": xxhash.xxh3_128_hexdigest(trace_name(timeline, number).encode()) if is_traced else "",
+        "trace": xxhash.xxh3_128_hexdigest(trace_name(timeline, number).encode())
+        if is_traced
+        else "",
         "phases": [
-            {"phase": span.phase, "label": LABELS[span.phase], "started": span.start, "seconds": span.seconds}
+            {
+                "phase": span.phase,
+                "label": LABELS[span.phase],
+                "started": span.start,
+                "seconds": span.seconds,
+            }
             for span in spans
         ],
     }
@@ -139,4 +169,7 @@ def _failing_nodes(incidents: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if incident["kind"] in FAILURES and incident["node"]:
             failures[incident["node"]] += 1
             seconds[incident["node"]] += incident["seconds"]
-    return [{"node": node, "failures": count, "seconds": seconds[node]} for node, count in failures.most_common()]
+    return [
+        {"node": node, "failures": count, "seconds": seconds[node]}
+        for node, count in failures.most_common()
+    ]

@@ -16,17 +16,27 @@ def describe_goodput(report: dict[str, Any]) -> str:
 
 def explain_goodput(report: dict[str, Any]) -> str:
     """Return the goodput of a report together with what a reader must know to interpret it."""
-    text, queued = describe_goodput(report), report["seconds_without_nodes"]
+    text = describe_goodput(report)
+    queued = report["seconds_without_nodes"]
     if report["goodput"] is None:
         return text
     if report["has_lost_events"]:
         return f"{text} for a part of the job, because the event log was lost"
     if 0 < queued < report["wall_seconds"]:
         share = report["goodput"] * report["wall_seconds"] / (report["wall_seconds"] - queued)
-        text += f", or {share:.1%} without the {format_duration(queued)} in which the job had no nodes"
+        text += (
+            f", or {share:.1%} without the {format_duration(queued)} in which the job had no nodes"
+        )
     return text + upper_bound_caveat(report)
 
 
 def upper_bound_caveat(report: dict[str, Any]) -> str:
-    """Return the clause to append to a goodput that is only an upper bound. It is empty for any other goodput."""
-    return "; no loop of reknit.State has reported its steps" if report["goodput_is_upper_bound"] else ""
+    """Return the clause to append to a goodput that is only an upper bound.
+
+    It is empty for any other goodput.
+    """
+    return (
+        "; no loop of reknit.State has reported its steps"
+        if report["goodput_is_upper_bound"]
+        else ""
+    )

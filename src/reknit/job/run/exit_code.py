@@ -1,4 +1,7 @@
-"""The exit code of `reknit run`. A scheduler neither requeues nor replaces a node that has exited with 0."""
+"""The exit code of `reknit run`.
+
+A scheduler neither requeues nor replaces a node that has exited with 0.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,8 @@ class NodeEnd:
     agent_code: int = 0
     stop_signal: int | None = None  # The first one that the launcher has received.
     has_timed_out: bool = False  # Whether the wait for nodes or for the broker has expired.
-    is_dismissed: bool = False  # Whether an operator has removed the node, or its scripts have finished.
+    # Whether an operator has removed the node, or its scripts have finished.
+    is_dismissed: bool = False
 
 
 def exit_code(end: NodeEnd) -> int:

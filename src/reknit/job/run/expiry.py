@@ -1,4 +1,7 @@
-"""Decides which events of a finished job the broker deletes. See docs/design/event-log.md. All functions are pure."""
+"""Decides which events of a finished job the broker deletes.
+
+See docs/design/event-log.md. All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +20,24 @@ class JobAge:
 
     run_state: lifecycle.RunState = dataclasses.field(default_factory=lifecycle.RunState)
     changed_at: float | None = None  # The time of the latest event on the broker's clock.
-    obsolete_through: int | None = None  # The sequence number up to which the job's events can be deleted.
+    # The sequence number up to which the job's events can be deleted.
+    obsolete_through: int | None = None
 
 
 def apply(age: JobAge, event: Event, seq: int, stored_at: float, now: float) -> JobAge:
     """Return the age of a job after its next event. Both times are on the broker's clock."""
     obsolete_through = age.obsolete_through
     if isinstance(event, JobExpired) and not age.run_state.open:
-        # The announcement stays for another period, because a disconnected service has yet to receive it.
+        # The announcement stays for another period, because a disconnected service has yet to
+        # receive it.
         obsolete_through = seq if now - stored_at >= PERIOD else seq - 1
     return JobAge(lifecycle.read(age.run_state, event, seq), stored_at, obsolete_through)
 
 
 def is_due(age: JobAge, now: float) -> bool:
     """Return whether a job's latest run has ended, and no other run has been requested for a whole period."""
-    return age.run_state.end is not None and age.changed_at is not None and now - age.changed_at >= PERIOD
+    return (
+        age.run_state.end is not None
+        and age.changed_at is not None
+        and now - age.changed_at >= PERIOD
+    )

@@ -1,4 +1,7 @@
-"""Divides the grace period of a stop among the checkpoints that compete for it. All times are in seconds."""
+"""Divides the grace period of a stop among the checkpoints that compete for it.
+
+All times are in seconds.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,10 @@ _SAFETY_FACTOR = 1.25  # A checkpoint may take this much longer than the previou
 _SAVER_STARTUP = 2.0
 _SAVER_DELAY = 5.0  # The ranks notice a request to stop within about one second plus one step.
 _MAX_SAVER_DELAY = 1 / 6  # The fraction of a short grace period that replaces that delay.
-_BLIND_WAIT = 0.1  # The fraction of the spare time that is spent on a checkpoint of unknown duration.
-_ACCUMULATION_WAIT = 1 / 3  # The fraction of the spare time that is spent on completing a gradient accumulation.
+# The fraction of the spare time that is spent on a checkpoint of unknown duration.
+_BLIND_WAIT = 0.1
+# The fraction of the spare time that is spent on completing a gradient accumulation.
+_ACCUMULATION_WAIT = 1 / 3
 
 
 def accumulation_timeout(remaining: float, checkpoint_seconds: float | None) -> float:
@@ -19,8 +24,9 @@ def accumulation_timeout(remaining: float, checkpoint_seconds: float | None) -> 
 def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
     """Return how long an agent waits for the current step to end before it saves the latest snapshot itself.
 
-    If two checkpoints fit, the first starts early, because a scheduler may allow less time than ``grace``. If only one
-    fits, it starts as late as is safe, so that it includes the current step if possible.
+    If two checkpoints fit, the first starts early, because a scheduler may allow less time than
+    ``grace``. If only one fits, it starts as late as is safe, so that it includes the current step
+    if possible.
     """
     early = min(_SAVER_DELAY, _MAX_SAVER_DELAY * grace)
     if checkpoint_seconds is None or checkpoint_seconds > grace:
@@ -31,7 +37,9 @@ def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
     return max(early / 2, grace - needed)  # The ranks get their chance even if the time is short.
 
 
-def pending_checkpoint_timeout(remaining: float, checkpoint_seconds: float | None, elapsed: float) -> float | None:
+def pending_checkpoint_timeout(
+    remaining: float, checkpoint_seconds: float | None, elapsed: float
+) -> float | None:
     """Return how long a final checkpoint waits for a periodic one before it cancels it, or None for no limit.
 
     Args:

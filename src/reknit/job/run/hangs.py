@@ -1,7 +1,8 @@
 """Diagnosis of hangs in restart mode: which ranks wait in a collective, and which ranks they wait for.
 
-The monitor raises an alert from this diagnosis. The membership service uses it for ``--stuck-after``, and to find the
-root cause after a collective has timed out. See docs/design/hangs.md.
+The monitor raises an alert from this diagnosis. The membership service uses it for
+``--stuck-after``, and to find the root cause after a collective has timed out. See
+docs/design/hangs.md.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from reknit._utils.formatting import format_names
 from reknit.events import Stall
 
-FIRST_STEP_FACTOR = 5.0  # The first step of a loop can include compilation, or skipping the batches before a resume.
+# The first step of a loop can include compilation, or skipping the batches before a resume.
+FIRST_STEP_FACTOR = 5.0
 NO_NODE = "no node was identified as the cause"
-_UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")  # Their input shapes may differ between ranks.
+# Their input shapes may differ between ranks.
+_UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,19 +34,22 @@ def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: flo
     """Return the diagnosis if a rank is stuck in a collective, or if all ranks are idle in ``state.loop()``.
 
     Args:
-        stalls: The latest report of each rank, indexed by rank. ``None`` means that the rank is not stalled, has
-            exited, or has not reported.
+        stalls: The latest report of each rank, indexed by rank. ``None`` means that the rank is not
+            stalled, has exited, or has not reported.
         nodes: The node of each rank.
         timeout: Seconds that a rank must have waited in a collective.
     """
     waiting = {rank: stall for rank, stall in _waiting(stalls).items() if not stall.open_ended}
     if not waiting:
         return _idle_ranks(stalls, nodes, timeout)
-    # Creating a communicator is slow in a large job, and also waits for the ranks that still import their packages.
+    # Creating a communicator is slow in a large job, and also waits for the ranks that still import
+    # their packages.
     has_absent_rank = any(_is_absent(stall, timeout) for stall in stalls)
     connect_timeout = timeout if has_absent_rank else timeout * FIRST_STEP_FACTOR
     overdue = [
-        rank for rank, stall in waiting.items() if stall.seconds >= (connect_timeout if stall.connecting else timeout)
+        rank
+        for rank, stall in waiting.items()
+        if stall.seconds >= (connect_timeout if stall.connecting else timeout)
     ]
     return diagnose(stalls, nodes, overdue) if overdue else None
 
@@ -60,7 +66,9 @@ def diagnose(stalls: Sequence[Stall | None], nodes: Sequence[str], overdue: Sequ
 
 
 def _waiting(stalls: Sequence[Stall | None]) -> dict[int, Stall]:
-    return {rank: stall for rank, stall in enumerate(stalls) if stall is not None and stall.collective}
+    return {
+        rank: stall for rank, stall in enumerate(stalls) if stall is not None and stall.collective
+    }
 
 
 def _is_absent(stall: Stall | None, timeout: float) -> bool:
@@ -70,7 +78,9 @@ def _is_absent(stall: Stall | None, timeout: float) -> bool:
     return stall.seconds >= timeout
 
 
-def _verdict(suspects: Sequence[int], description: str, stalls: Sequence[Stall | None], nodes: Sequence[str]) -> Hang:
+def _verdict(
+    suspects: Sequence[int], description: str, stalls: Sequence[Stall | None], nodes: Sequence[str]
+) -> Hang:
     first = stalls[suspects[0]]
     stack = first.stack if first is not None else ""
     is_every_rank = 1 < len(suspects) == len(nodes)
@@ -86,12 +96,16 @@ def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: 
     while added:
         involved |= added
         groups = {waiting[rank].members for rank in added if rank in waiting}
-        added = {rank for members in groups for rank in members or range(size) if rank < size} - involved
+        added = {
+            rank for members in groups for rank in members or range(size) if rank < size
+        } - involved
     return involved
 
 
 def _describe_absence(absent: Sequence[int], waiting: Mapping[int, Stall]) -> str:
-    direct = [stall for stall in waiting.values() if stall.members is None or absent[0] in stall.members]
+    direct = [
+        stall for stall in waiting.values() if stall.members is None or absent[0] in stall.members
+    ]
     longest = max(direct, key=lambda stall: stall.seconds)
     entered = [rank for rank, stall in waiting.items() if stall.collective == longest.collective]
     return (
@@ -111,7 +125,9 @@ def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
     return blocking or waiting
 
 
-def _idle_ranks(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float) -> Hang | None:
+def _idle_ranks(
+    stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float
+) -> Hang | None:
     """Return a hang if every rank is in its training loop, but has neither completed a step nor run a collective."""
     if not stalls:
         return None
@@ -121,7 +137,9 @@ def _idle_ranks(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: f
         limit = timeout * FIRST_STEP_FACTOR if stall.first_step else timeout
         if stall.idle_seconds < limit:
             return None
-    description = f"no rank has completed a step or entered a collective for more than {timeout:g} s"
+    description = (
+        f"no rank has completed a step or entered a collective for more than {timeout:g} s"
+    )
     return _verdict(range(len(stalls)), description, stalls, nodes)
 
 
@@ -131,20 +149,30 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     calls = {rank: stall.collective for rank, stall in waiting.items()}
     names = set(calls.values())
     if len(names) == 1 and not names.pop().startswith(_UNEVEN_COLLECTIVES):
-        calls = {rank: f"{stall.collective} {stall.shapes}".strip() for rank, stall in waiting.items()}
+        calls = {
+            rank: f"{stall.collective} {stall.shapes}".strip() for rank, stall in waiting.items()
+        }
     (common, count), *others = Counter(calls.values()).most_common()
     if not others:
         subject = "all ranks" if len(calls) == size else _ranks(list(calls))
-        text = f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may have failed"
+        text = (
+            f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may "
+            "have failed"
+        )
         return list(calls), text
-    # A rank at a different position may be healthy, and have completed the collective in which its peers are stuck.
+    # A rank at a different position may be healthy, and have completed the collective in which its
+    # peers are stuck.
     positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
-    is_comparable = len(positions) == 1 and not any(stall.open_ended or stall.connecting for stall in waiting.values())
+    is_comparable = len(positions) == 1 and not any(
+        stall.open_ended or stall.connecting for stall in waiting.values()
+    )
     minority = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
     if count == others[0][1]:
         listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
-        return list(calls), f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
+        return list(
+            calls
+        ), f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
     text = (
         f"{_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
         f"which {_ranks(majority)} entered {seconds:.0f} s ago"
@@ -153,4 +181,8 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
 
 
 def _ranks(ranks: Sequence[int]) -> str:
-    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {format_names([str(rank) for rank in ranks], 8)}"
+    return (
+        f"rank {ranks[0]}"
+        if len(ranks) == 1
+        else f"ranks {format_names([str(rank) for rank in ranks], 8)}"
+    )

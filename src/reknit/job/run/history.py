@@ -1,4 +1,7 @@
-"""The rules for an operator's rollbacks and skipped steps. All functions are pure. See docs/design/rollback.md."""
+"""The rules for an operator's rollbacks and skipped steps.
+
+All functions are pure. See docs/design/rollback.md.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,10 @@ class RecordedChange(Part, frozen=True):
     """A rollback or a skip, as it is stored next to the checkpoints."""
 
     event: HistoryChanged
-    runs: tuple[str, ...]  # The run that has applied the change, and the runs that it was resumed from.
-    target_number: int | None = None  # The position of the rollback's checkpoint in the commit order.
+    # The run that has applied the change, and the runs that it was resumed from.
+    runs: tuple[str, ...]
+    # The position of the rollback's checkpoint in the commit order.
+    target_number: int | None = None
 
     def abandons(self, *, run: str, generation: int, step: int, number: int) -> bool:
         """Return whether this change abandons a checkpoint, even one whose commit was still in progress."""
@@ -60,7 +65,10 @@ def with_records(history: History, run: str, changes: Sequence[RecordedChange]) 
 
 
 def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list[RecordedChange]:
-    """Return the changes that concern a lineage, given some of its runs. A run that starts from scratch has none."""
+    """Return the changes that concern a lineage, given some of its runs.
+
+    A run that starts from scratch has none.
+    """
     return [change for change in changes if any(run in runs for run in change.runs)]
 
 
@@ -68,14 +76,20 @@ def _with_change(history: History, run: str, event: HistoryChanged) -> History:
     history = replace(_without(history, event.request), skipped_steps=event.skipped_steps)
     if event.request.rollback_to is None:
         return history
-    history = replace(history, rollback_steps=tuple(sorted({*history.rollback_steps, event.request.rollback_to})))
+    history = replace(
+        history, rollback_steps=tuple(sorted({*history.rollback_steps, event.request.rollback_to}))
+    )
     if event.run != run:
         return history
-    return replace(history, rollback=RollbackPoint(generation=event.generation, step=event.request.rollback_to))
+    return replace(
+        history, rollback=RollbackPoint(generation=event.generation, step=event.request.rollback_to)
+    )
 
 
 def _without(history: History, request: HistoryRequest) -> History:
-    return replace(history, pending=tuple(other for other in history.pending if other.id != request.id))
+    return replace(
+        history, pending=tuple(other for other in history.pending if other.id != request.id)
+    )
 
 
 def has_same_options(first: HistoryRequest | None, second: HistoryRequest | None) -> bool:
@@ -85,12 +99,19 @@ def has_same_options(first: HistoryRequest | None, second: HistoryRequest | None
     return replace(first, id=second.id) == second
 
 
-def without_repeated_rollback(request: HistoryRequest, changes: Sequence[RecordedChange]) -> HistoryRequest | None:
+def without_repeated_rollback(
+    request: HistoryRequest, changes: Sequence[RecordedChange]
+) -> HistoryRequest | None:
     """Return what remains to be applied of a `reknit run` command's request, given the changes of its lineage.
 
-    The options may have been left in a batch script, so only a new `--resume RUN` repeats a recorded rollback.
+    The options may have been left in a batch script, so only a new `--resume RUN` repeats a
+    recorded rollback.
     """
-    earlier = [change.event.request for change in changes if change.event.request.rollback_to == request.rollback_to]
+    earlier = [
+        change.event.request
+        for change in changes
+        if change.event.request.rollback_to == request.rollback_to
+    ]
     is_explicit = request.resume not in {"auto", "latest", *(one.resume for one in earlier)}
     if request.rollback_to is None or not earlier or is_explicit:
         return request
@@ -114,8 +135,12 @@ def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int
         is_new = skipped | steps != skipped
         if is_new and last <= step:
             raise UsageError(
-                f"--skip-steps {steps} would have no effect, because training continues after step {step}",
-                hint=f"choose a checkpoint before step {first} with --rollback-to; steps count from 1",
+                f"--skip-steps {steps} would have no effect, because training continues after "
+                f"step {step}",
+                hint=(
+                    f"choose a checkpoint before step {first} with --rollback-to; steps count "
+                    "from 1"
+                ),
             )
     return skipped | request.skip_steps
 
@@ -130,7 +155,9 @@ def describe_change(event: HistoryChanged) -> str:
     """Return a message for the user about a change that the ranks have applied."""
     parts = []
     if event.request.rollback_to is not None:
-        parts.append(f"rolled back from step {event.previous_step} to step {event.request.rollback_to}")
+        parts.append(
+            f"rolled back from step {event.previous_step} to step {event.request.rollback_to}"
+        )
     if event.request.skip_steps is not None:
         parts.append(f"recorded the steps to skip: {event.skipped_steps}")
     return ", and ".join(parts)

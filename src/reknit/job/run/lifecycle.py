@@ -1,11 +1,13 @@
 """The lifecycle of a run, derived from the event log. All functions are pure.
 
-Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when a user stops it.
-Until then, the same command resumes it from its latest checkpoint. A new node thus needs only the event log to decide
-whether to start a run, join one, or exit because the run has ended. See docs/design/runs.md.
+Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when
+a user stops it. Until then, the same command resumes it from its latest checkpoint. A new node thus
+needs only the event log to decide whether to start a run, join one, or exit because the run has
+ended. See docs/design/runs.md.
 
-Only ring mode continues an interrupted run under the same ID. In the other modes, a new run replaces a run that all
-launchers have left. The module `resume` decides from which checkpoints a new run starts.
+Only ring mode continues an interrupted run under the same ID. In the other modes, a new run
+replaces a run that all launchers have left. The module `resume` decides from which checkpoints a
+new run starts.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ _ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "sto
 
 
 def is_open(run: str, *, over: bool) -> bool:
-    """Return whether a run has been submitted and has not ended. `run` is empty if the job has never run."""
+    """Return whether a run has been submitted and has not ended.
+
+    `run` is empty if the job has never run.
+    """
     return bool(run) and not over
 
 
@@ -45,12 +50,17 @@ def is_run_start(event: JobSubmitted, run: str, *, over: bool) -> bool:
 
 
 def is_run_end(event: JobFinished, run: str, *, over: bool) -> bool:
-    """Return whether a `JobFinished` event ends the run in progress. Duplicates and events of other runs do not."""
+    """Return whether a `JobFinished` event ends the run in progress.
+
+    Duplicates and events of other runs do not.
+    """
     return is_open(run, over=over) and event.run == run
 
 
 def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
-    """Return whether all nodes of an unfinished run have left or were lost. The run resumes when a node joins.
+    """Return whether all nodes of an unfinished run have left or were lost.
+
+    The run resumes when a node joins.
 
     `present` holds, for each node that has ever joined, whether it is currently present.
     """
@@ -68,20 +78,23 @@ def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
         return None
     # The writers finish last, and know the cause.
     return (
-        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check that all nodes can "
-        "write to the same checkpoint directory, and run the job again"
+        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check "
+        "that all nodes can write to the same checkpoint directory, and run the job again"
     )
 
 
 def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:
     """Return whether a `node.left` event is stale because it refers to an earlier agent of the node.
 
-    `seq` is the stream sequence at which the current agent joined: 0 if unknown, and -1 if there is no agent. If the
-    node has a live process (`has_live_process`), third-party reports of its loss are also stale.
+    `seq` is the stream sequence at which the current agent joined: 0 if unknown, and -1 if there is
+    no agent. If the node has a live process (`has_live_process`), third-party reports of its loss
+    are also stale.
     """
     if 0 < event.joined < seq:
         return True
-    return event.arrival > 0 and ((has_live_process and not event.swept) or seq not in (0, event.arrival))
+    return event.arrival > 0 and (
+        (has_live_process and not event.swept) or seq not in (0, event.arrival)
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -98,10 +111,13 @@ class RunState:
     """The state of a job's latest run, derived from the event log."""
 
     spec: JobSubmitted | None = None  # The run's submission; None if the job has never run.
-    seq: int = 0  # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
+    # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
+    seq: int = 0
     end: JobFinished | None = None  # The event that ended the run, if any.
-    parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)  # Participation by node name.
-    identities: frozenset[str] = frozenset()  # The scheduler-assigned run IDs of the participating nodes.
+    # Participation by node name.
+    parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)
+    # The scheduler-assigned run IDs of the participating nodes.
+    identities: frozenset[str] = frozenset()
     pauses: int = 0  # Number of times that the run resumed after all nodes were gone.
     scaled: int = 0  # Number of workers last requested with `reknit scale`; 0 if it was not used.
     mode: Mode = "ring"
@@ -140,9 +156,14 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
     """Return the run's state after one event. Events of other runs have no effect."""
     match event:
         case JobSubmitted():
-            # Even an ignored submission advances the sequence that the next compare-and-set must expect.
+            # Even an ignored submission advances the sequence that the next compare-and-set must
+            # expect.
             new = is_run_start(event, run_state.run, over=run_state.end is not None)
-            return RunState(event, seq, mode=event.mode) if new else dataclasses.replace(run_state, seq=seq)
+            return (
+                RunState(event, seq, mode=event.mode)
+                if new
+                else dataclasses.replace(run_state, seq=seq)
+            )
         case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
             return dataclasses.replace(run_state, end=event)
         case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
@@ -150,15 +171,18 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
             named = run_state.identities | ({event.identity} if event.identity else frozenset())
             again = run_state.pauses + (run_state.phase == "interrupted")
             return dataclasses.replace(
-                run_state, parts={**parts, event.node: Participation(seq)}, identities=named, pauses=again
+                run_state,
+                parts={**parts, event.node: Participation(seq)},
+                identities=named,
+                pauses=again,
             )
         case JobExpired() if not run_state.open:
             run_state = RunState()
         case JobScaled() if run_state.open:
             return dataclasses.replace(run_state, scaled=event.workers)
-        case AgentLeft() if (part := run_state.parts.get(event.node)) is not None and not is_stale_leave(
-            event, part.seq
-        ):
+        case AgentLeft() if (
+            part := run_state.parts.get(event.node)
+        ) is not None and not is_stale_leave(event, part.seq):
             left = dataclasses.replace(part, present=False, done=event.done)
             return dataclasses.replace(run_state, parts={**run_state.parts, event.node: left})
     return run_state
@@ -181,8 +205,10 @@ class JoiningNode:
 
     spec: JobSubmitted  # The submission that the node would publish.
     node: str  # The node's name.
-    node_asked: bool = False  # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
-    # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a later run.
+    # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
+    node_asked: bool = False
+    # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a
+    # later run.
     identity: str = ""
     rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
     hosts_broker: bool = False
@@ -192,12 +218,14 @@ class JoiningNode:
 class StartDecision:
     """The decision that a node requests a new run with the job submission `spec`.
 
-    `expect_last` is the sequence number of the previous submission, which prevents two nodes from both starting a run.
+    `expect_last` is the sequence number of the previous submission, which prevents two nodes from
+    both starting a run.
     """
 
     spec: JobSubmitted
     expect_last: int
-    obeyed: bool = False  # The platform repeats a command whose `--resume never` has already been applied.
+    # The platform repeats a command whose `--resume never` has already been applied.
+    obeyed: bool = False
     gives_up: str = ""  # ID of the open run that the new run cancels, if any.
 
 
@@ -211,7 +239,8 @@ class JoinDecision:
     spec: JobSubmitted
     node: str
     interrupted: bool
-    # The number of workers to scale to, because the command overrides the previous size; 0 for no change.
+    # The number of workers to scale to, because the command overrides the previous size; 0 for no
+    # change.
     scale: int = 0
 
 
@@ -223,23 +252,33 @@ class ExitDecision:
 
 
 def decide_join(
-    job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str], *, attended: bool = True
+    job: str,
+    run_state: RunState,
+    joining: JoiningNode,
+    alive: Collection[str],
+    *,
+    attended: bool = True,
 ) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
 
-    ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have abandoned the run.
+    ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have
+    abandoned the run.
 
     Raises:
         Unauthorized: If the node's secret does not match the job's.
-        UsageError: If a job with this name is running or was interrupted with a different command, if the node name is
-            taken, or if the job has its maximum number of nodes.
+        UsageError: If a job with this name is running or was interrupted with a different command,
+            if the node name is taken, or if the job has its maximum number of nodes.
     """
-    submitted, spec = joining.spec, run_state.spec
+    submitted = joining.spec
+    spec = run_state.spec
     if spec is None:
         return StartDecision(submitted, run_state.seq)
     same = not _command_difference(spec, submitted)
-    # If the scheduler repeats the command that started the run, its `--resume` option has already been applied.
-    has_same_start = submitted.fresh == spec.fresh and has_same_options(submitted.history_request, spec.history_request)
+    # If the scheduler repeats the command that started the run, its `--resume` option has already
+    # been applied.
+    has_same_start = submitted.fresh == spec.fresh and has_same_options(
+        submitted.history_request, spec.history_request
+    )
     repeated = same and joining.identity in run_state.identities and has_same_start
     has_resume_option = not repeated and (submitted.fresh or submitted.resume)
     obeyed = repeated and submitted.fresh
@@ -262,8 +301,10 @@ def decide_join(
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
-            hint="pass the same --secret-file on all nodes; the first node stores its secret in the file `secret` in "
-            "the job's directory",
+            hint=(
+                "pass the same --secret-file on all nodes; the first node stores its secret in "
+                "the file `secret` in the job's directory"
+            ),
         )
     if ring and has_resume_option and run_state.parts and not alive:
         return StartDecision(submitted, run_state.seq, gives_up=spec.run)
@@ -272,12 +313,20 @@ def decide_join(
         raise _conflict_error(job, run_state, submitted, alive or ("other nodes",))
     if not same and not like_torchrun:
         raise _conflict_error(job, run_state, submitted, alive)
-    interrupted = ring and (run_state.phase == "interrupted" or (not alive and bool(run_state.parts)))
-    # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale the job.
+    interrupted = ring and (
+        run_state.phase == "interrupted" or (not alive and bool(run_state.parts))
+    )
+    # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale
+    # the job.
     newer = interrupted and not repeated and spec.max_nodes == 1
-    wanted = submitted.nproc_per_node if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node) else 0
+    wanted = (
+        submitted.nproc_per_node
+        if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node)
+        else 0
+    )
     node = _unique_node_name(job, joining, alive)
-    if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):  # Otherwise it waits as a spare.
+    # Otherwise it waits as a spare.
+    if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):
         _check_capacity(job, spec, alive)
     return JoinDecision(spec, node, interrupted, wanted if newer else 0)
 
@@ -291,21 +340,28 @@ def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> boo
 def _was_cut_off(run_state: RunState, node: str) -> bool:
     """Return whether the node may be one that left before the run ended, or a replacement for such a node."""
     part = run_state.parts.get(node)
-    return not (part is not None and part.done) and any(not part.done for part in run_state.parts.values())
+    return not (part is not None and part.done) and any(
+        not part.done for part in run_state.parts.values()
+    )
 
 
-def _conflict_error(job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]) -> UsageError:
+def _conflict_error(
+    job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]
+) -> UsageError:
     assert run_state.spec is not None
     different = _command_difference(run_state.spec, submitted)
     if alive:
         return UsageError(
-            f"job {job!r} is already running on {', '.join(sorted(alive))} with a different {different}",
+            f"job {job!r} is already running on {', '.join(sorted(alive))} with a different "
+            f"{different}",
             hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
         )
     return UsageError(
         f"job {job!r} has an interrupted run with a different {different}",
-        hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
-        "or choose another name with --job",
+        hint=(
+            "add --resume latest to resume that run with this command, add --resume never to "
+            "start at step 0, or choose another name with --job"
+        ),
     )
 
 
@@ -314,7 +370,10 @@ def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) ->
     node = joining.node
     if node in alive:
         if joining.node_asked:
-            raise UsageError(f"job {job!r} already has a node named {node!r}", hint="choose another name with --node")
+            raise UsageError(
+                f"job {job!r} already has a node named {node!r}",
+                hint="choose another name with --node",
+            )
         number = 2
         while f"{node}-{number}" in alive:
             number += 1
@@ -328,7 +387,8 @@ def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> Non
     limit = spec.max_nodes + more
     if len(alive) >= limit:
         raise UsageError(
-            f"job {job!r} is full: {len(alive)} of {limit} nodes have joined ({', '.join(sorted(alive))})",
+            f"job {job!r} is full: {len(alive)} of {limit} nodes have joined "
+            f"({', '.join(sorted(alive))})",
             hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
         )
 
@@ -342,16 +402,28 @@ def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
 def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
     """Describe how a new command's script or arguments differ from the existing job's; empty if they match."""
     if _base(existing.script) != _base(submitted.script):
-        return f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this command"
-    for i, (job_arg, command_arg) in enumerate(itertools.zip_longest(existing.args, submitted.args)):
+        return (
+            f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this "
+            "command"
+        )
+    for i, (job_arg, command_arg) in enumerate(
+        itertools.zip_longest(existing.args, submitted.args)
+    ):
         if job_arg != command_arg:
             shown = ["nothing" if arg is None else repr(arg) for arg in (job_arg, command_arg)]
             return f"script argument {i + 1}: {shown[0]} in the job, {shown[1]} in this command"
     if existing.slots != submitted.slots:
         return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
-    # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that directory.
-    if existing.init_from and submitted.init_from and _base(submitted.init_from) not in existing.init_from.split("/"):
-        return f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
+    # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that
+    # directory.
+    if (
+        existing.init_from
+        and submitted.init_from
+        and _base(submitted.init_from) not in existing.init_from.split("/")
+    ):
+        return (
+            f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
+        )
     return ""
 
 
@@ -363,9 +435,10 @@ def _base(script: str) -> str:
 def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
     """Return the scheduler-assigned ID of the run that this process belongs to; empty if there is none.
 
-    `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its UID. A requeued Slurm
-    job keeps its ID and counts its steps from 0 again, so a completed step is not repeated. Each task of a Slurm array
-    has its own ID. A command that is typed at a terminal always means a new run, so only `given` applies there.
+    `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its
+    UID. A requeued Slurm job keeps its ID and counts its steps from 0 again, so a completed step is
+    not repeated. Each task of a Slurm array has its own ID. A command that is typed at a terminal
+    always means a new run, so only `given` applies there.
     """
     if given or at_terminal:
         return given

@@ -1,4 +1,7 @@
-"""What a launcher remembers of its run, so that a new event log can continue the run. All functions are pure."""
+"""What a launcher remembers of its run, so that a new event log can continue the run.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +36,12 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
             inherited = None if event.continuation is None else event.continuation.checkpoint
             return replace(memory, spec=event, checkpoint=inherited)
         case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
-            return replace(memory, world=event) if event.generation > generation_of(memory) else memory
-        case NumericalFaultReported(run=memory.spec.run) if memory.world and event.generation == generation_of(memory):
+            return (
+                replace(memory, world=event) if event.generation > generation_of(memory) else memory
+            )
+        case NumericalFaultReported(run=memory.spec.run) if (
+            memory.world and event.generation == generation_of(memory)
+        ):
             checks = checks_after(memory.world.numerical_checks, event)
             memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
         case UsableSizesReported() | MilestoneReached() if memory.world is not None:
@@ -44,11 +51,15 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
         case CheckpointCommitted():
             return replace(memory, checkpoint=event)
         case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():
-            spec = replace(memory.spec, history=history.with_event(memory.spec.history, memory.spec.run, event))
+            spec = replace(
+                memory.spec, history=history.with_event(memory.spec.history, memory.spec.run, event)
+            )
             target = event.target if isinstance(event, HistoryChanged) else None
             return replace(memory, spec=spec, checkpoint=target or memory.checkpoint)
         case JobScaled() | HostsListed() | JobStopRequested():
-            other_types = (request for request in memory.requests if type(request) is not type(event))
+            other_types = (
+                request for request in memory.requests if type(request) is not type(event)
+            )
             return replace(memory, requests=(*other_types, event))
     return memory
 

@@ -1,7 +1,8 @@
 """Decides whether a command resumes the job's previous run. All functions are pure.
 
-The event log is lost if the broker's machine fails. The launcher therefore stores a record of the latest run
-next to the job's checkpoints, and the decisions here use that record. They do not depend on the run's mode.
+The event log is lost if the broker's machine fails. The launcher therefore stores a record of the
+latest run next to the job's checkpoints, and the decisions here use that record. They do not depend
+on the run's mode.
 """
 
 from __future__ import annotations
@@ -42,12 +43,15 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(cls, spec: JobSubmitted) -> RunRecord:
         """Create the record to store next to the checkpoints for a newly submitted run."""
-        return msgspec.convert(msgspec.structs.replace(spec, term=spec.term or 0), cls, from_attributes=True)
+        return msgspec.convert(
+            msgspec.structs.replace(spec, term=spec.term or 0), cls, from_attributes=True
+        )
 
     def redacted(self) -> RunRecord:
         """Return the record with a hash in place of the script's arguments, which may contain secrets.
 
-        A file mode cannot protect them: object stores have none, and the checkpoint service may run as another user.
+        A file mode cannot protect them: object stores have none, and the checkpoint service may run
+        as another user.
         """
         if not self.args:
             return self
@@ -84,7 +88,8 @@ def _hash_args(args: tuple[str, ...], salt: str) -> str:
 def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
     """Return whether the checkpoint directory records a different latest run than the event log does.
 
-    This happens if a launcher with another event log has started or continued a run in the meantime.
+    This happens if a launcher with another event log has started or continued a run in the
+    meantime.
     """
     if record is None or run_state.spec is None:
         return record is not None
@@ -92,14 +97,19 @@ def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
 
 
 def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | None:
-    """Return the job's latest run. If the checkpoint directory and the event log disagree, the directory is used."""
+    """Return the job's latest run.
+
+    If the checkpoint directory and the event log disagree, the directory is used.
+    """
     if run_state.spec is None or is_outdated(run_state, record):
         return record
     completed = run_state.phase == "completed" or (record is not None and record.completed)
     return msgspec.structs.replace(RunRecord.of(run_state.spec), completed=completed)
 
 
-def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]) -> str:
+def run_to_resume(
+    job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]
+) -> str:
     """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
 
     ``saved`` holds the IDs of the runs that have checkpoints.
@@ -112,8 +122,11 @@ def run_to_resume(job: str, command: JobSubmitted, previous: RunRecord | None, s
     run = next((run for run in previous.runs if run in saved), "")
     if run and (difference := previous.difference_from(command)):
         raise UsageError(
-            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different {difference}",
-            hint="add --resume latest to resume that run with this command, add --resume never to start at step 0, "
-            "or choose another name with --job",
+            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different "
+            f"{difference}",
+            hint=(
+                "add --resume latest to resume that run with this command, add --resume never to "
+                "start at step 0, or choose another name with --job"
+            ),
         )
     return run

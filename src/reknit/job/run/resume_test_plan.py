@@ -1,4 +1,7 @@
-"""Decides at which steps `--test-resume` and `--test-resume-at` test a resume. All functions are pure."""
+"""Decides at which steps `--test-resume` and `--test-resume-at` test a resume.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,19 @@ _STEPS_INTO_EPOCH = 3  # The resume must skip some batches of the epoch.
 class ResumeTestPlan(msgspec.Struct, frozen=True):
     """The resume tests that a run has not completed yet."""
 
-    steps: frozenset[int] = frozenset()  # Each test restores the first possible snapshot from its step on.
-    awaits_later_epoch: bool = False  # Whether a further step is added once the first epoch has ended.
+    # Each test restores the first possible snapshot from its step on.
+    steps: frozenset[int] = frozenset()
+    # Whether a further step is added once the first epoch has ended.
+    awaits_later_epoch: bool = False
 
     @classmethod
-    def for_run(cls, start_step: int, *, has_default_tests: bool, chosen_step: int | None) -> ResumeTestPlan:
-        """Return the plan of a run that starts after `start_step`. A chosen step that has passed is omitted."""
+    def for_run(
+        cls, start_step: int, *, has_default_tests: bool, chosen_step: int | None
+    ) -> ResumeTestPlan:
+        """Return the plan of a run that starts after `start_step`.
+
+        A chosen step that has passed is omitted.
+        """
         steps = {start_step + _EARLY_STEPS} if has_default_tests else set()
         if chosen_step is not None and chosen_step > start_step:
             steps.add(chosen_step)
@@ -30,11 +40,15 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
             return self
         # If a run starts in a later epoch, as after a requeue, its early test serves both purposes.
         is_first_step = step - 1 + _EARLY_STEPS in self.steps
-        return ResumeTestPlan(self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH})
+        return ResumeTestPlan(
+            self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH}
+        )
 
     def after_test(self, restored_step: int) -> ResumeTestPlan:
         """Return the plan without the tests that a resume after `restored_step` covers."""
-        return ResumeTestPlan(frozenset(step for step in self.steps if step > restored_step), self.awaits_later_epoch)
+        return ResumeTestPlan(
+            frozenset(step for step in self.steps if step > restored_step), self.awaits_later_epoch
+        )
 
     def is_due(self, step: int) -> bool:
         """Return whether a test should start after a step."""
@@ -42,6 +56,9 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
 
 
 def most_advanced(plans: Iterable[ResumeTestPlan | None]) -> ResumeTestPlan | None:
-    """Return the latest of the plans that the agents hold. A node that has joined later has an older one, or none."""
+    """Return the latest of the plans that the agents hold.
+
+    A node that has joined later has an older one, or none.
+    """
     known = [plan for plan in plans if plan is not None]
     return min(known, key=lambda plan: (plan.awaits_later_epoch, len(plan.steps)), default=None)

@@ -1,7 +1,10 @@
-"""Decides when a script that keeps failing is started again, and when the job gives up. All functions are pure.
+"""Decides when a script that keeps failing is started again, and when the job gives up.
 
-An outage of a data source and a bug both raise the same exception in every attempt. Only waiting distinguishes them,
-and the longer a run has worked, the more waiting it is worth. See docs/design/disturbances.md.
+All functions are pure.
+
+An outage of a data source and a bug both raise the same exception in every attempt. Only waiting
+distinguishes them, and the longer a run has worked, the more waiting it is worth. See
+docs/design/disturbances.md.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ _PAUSE_FACTORS = (0, 1, 2, 4, 6)
 def retry_period(worked: float) -> float:
     """Return the seconds for which a repeated failure is retried, given the seconds for which the run has worked.
 
-    The period is 10 s after one second of work, 77 s after a minute, and ten minutes after an hour or more.
+    The period is 10 s after one second of work, 77 s after a minute, and ten minutes after an hour
+    or more.
     """
     if worked < MIN_WORK:
         return 0.0

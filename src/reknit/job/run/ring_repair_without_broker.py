@@ -1,9 +1,9 @@
 """Decides which dead workers the all-reduce ring may bypass while the control plane is unavailable.
 
-The repaired ring keeps its generation number and omits only workers whose exit was confirmed in that generation. All
-other workers must participate. The repaired ring can therefore commit a step only if the original ring could have,
-which prevents split brain. See docs/design/membership.md for details, and tests/simulation/test_ring_repair.py for the
-tests.
+The repaired ring keeps its generation number and omits only workers whose exit was confirmed in
+that generation. All other workers must participate. The repaired ring can therefore commit a step
+only if the original ring could have, which prevents split brain. See docs/design/membership.md for
+details, and tests/simulation/test_ring_repair.py for the tests.
 """
 
 from __future__ import annotations
@@ -24,15 +24,19 @@ class ConfirmedExit:
 
     worker: str
     pid: int
-    generation: int  # The last generation whose ring the worker started to connect; 0 if there is none.
+    # The last generation whose ring the worker started to connect; 0 if there is none.
+    generation: int
 
 
-def bypassed_members(world: WorldChanged, deaths: Collection[ConfirmedExit], min_nodes: int) -> tuple[str, ...]:
+def bypassed_members(
+    world: WorldChanged, deaths: Collection[ConfirmedExit], min_nodes: int
+) -> tuple[str, ...]:
     """Return the dead workers that the all-reduce ring may skip without waiting for the control plane.
 
     The result is in ring order. It is empty if fewer than `min_nodes` nodes would remain.
     """
-    # A worker counts for only one generation. Otherwise two generations could both continue without it.
+    # A worker counts for only one generation. Otherwise two generations could both continue without
+    # it.
     ended = {(death.worker, death.pid) for death in deaths if death.generation == world.generation}
     dead = tuple(m.worker for m in world.members if (m.worker, m.pid) in ended)
     return dead if len({m.node for m in world.members if m.worker not in dead}) >= min_nodes else ()
@@ -41,6 +45,7 @@ def bypassed_members(world: WorldChanged, deaths: Collection[ConfirmedExit], min
 def name_in_ring(worker: str, without: tuple[str, ...]) -> str:
     """Return the name that a worker presents to its neighbors when the ring is rebuilt without dead workers.
 
-    The name includes a hash of the dead workers, so that only workers that agree on them can connect.
+    The name includes a hash of the dead workers, so that only workers that agree on them can
+    connect.
     """
     return f"{worker}/{xxhash.xxh3_64_hexdigest(' '.join(without).encode())}" if without else worker

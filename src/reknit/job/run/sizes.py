@@ -1,4 +1,7 @@
-"""Combines and describes what is known about the usable world sizes of a run. All functions are pure."""
+"""Combines and describes what is known about the usable world sizes of a run.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,9 @@ _MAX_SIZES = 16
 def describe_unusable(usable: UsableSizes, world_size: int) -> str:
     """Explain why a job cannot run at a world size."""
     sizes = format_names([str(size) for size in usable.sizes], _MAX_SIZES) or "none"
-    return f"the job cannot run at world size {world_size} (usable: {sizes}), because {usable.reason}"
+    return (
+        f"the job cannot run at world size {world_size} (usable: {sizes}), because {usable.reason}"
+    )
 
 
 def describe_failed(failed: FailedSize) -> str:
@@ -34,7 +39,9 @@ def reason_against(limits: SizeLimits, world_size: int) -> str | None:
     for report in limits.reports:
         if report.usable is not None and report.excludes(world_size):
             return describe_unusable(report.usable, world_size)
-    return next((describe_failed(failed) for failed in limits.failed if failed.size == world_size), None)
+    return next(
+        (describe_failed(failed) for failed in limits.failed if failed.size == world_size), None
+    )
 
 
 def is_usable(limits: SizeLimits, world_size: int) -> bool:
@@ -56,13 +63,20 @@ def without_failures(limits: SizeLimits) -> SizeLimits:
 
 def without_temporary(limits: SizeLimits) -> SizeLimits:
     """Return the limits that remain once the ranks have lifted their temporary restrictions."""
-    lasting = (report for report in limits.reports if report.usable is not None and not report.usable.temporary)
+    lasting = (
+        report
+        for report in limits.reports
+        if report.usable is not None and not report.usable.temporary
+    )
     return replace(limits, reports=tuple(lasting))
 
 
 def limits_after(limits: SizeLimits, event: Event, run: str) -> SizeLimits:
     """Apply an event. Return the same object if the event is irrelevant."""
-    if not isinstance(event, WorldChanged | UsableSizesReported | MilestoneReached) or event.run != run:
+    if (
+        not isinstance(event, WorldChanged | UsableSizesReported | MilestoneReached)
+        or event.run != run
+    ):
         return limits
     match event:
         case WorldChanged(mode="restart", status="running") if event.generation > limits.generation:
@@ -71,7 +85,10 @@ def limits_after(limits: SizeLimits, event: Event, run: str) -> SizeLimits:
             others = tuple(report for report in limits.reports if report.source != event.source)
             return replace(limits, reports=others if event.usable is None else (*others, event))
         case MilestoneReached(generation=limits.generation, milestone="first_step"):
-            # A restriction that this attempt has not repeated is obsolete, for example because the script was edited.
-            repeated = (report for report in limits.reports if report.generation == limits.generation)
+            # A restriction that this attempt has not repeated is obsolete, for example because the
+            # script was edited.
+            repeated = (
+                report for report in limits.reports if report.generation == limits.generation
+            )
             return replace(limits, reports=tuple(repeated))
     return limits

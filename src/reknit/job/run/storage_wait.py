@@ -1,4 +1,7 @@
-"""Decides how long a job waits for a broker that cannot store events. A job that still trains is never ended."""
+"""Decides how long a job waits for a broker that cannot store events.
+
+A job that still trains is never ended.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,16 @@ class StorageWait:
     committed: int | None = None  # The latest step of a ring.
 
     def after(self, heartbeat: AnyHeartbeat, now: float) -> StorageWait:
-        """Apply a heartbeat. Ranks exit when they need a restart, whereas ring workers only stop to commit steps."""
+        """Apply a heartbeat.
+
+        Ranks exit when they need a restart, whereas ring workers only stop to commit steps.
+        """
         match heartbeat:
             case NodeHeartbeat() if heartbeat.ranks:
                 return StorageWait(now, self.committed)
-            case WorkerHeartbeat() if self.committed is None or heartbeat.committed > self.committed:
+            case WorkerHeartbeat() if (
+                self.committed is None or heartbeat.committed > self.committed
+            ):
                 return StorageWait(now, heartbeat.committed)
         return self
 

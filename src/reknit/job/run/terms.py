@@ -1,7 +1,8 @@
 """The rules by which one run at a time owns a job's checkpoints. All functions are pure.
 
-A *term* is the period in which one run, controlled by one event log, may commit and delete checkpoints. Leases keep a
-new submission away from a term that is alive. Safety does not depend on them. See docs/design/runs.md.
+A *term* is the period in which one run, controlled by one event log, may commit and delete
+checkpoints. Leases keep a new submission away from a term that is alive. Safety does not depend on
+them. See docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from .resume import RunRecord
 
 RENEW_SECONDS = 5.0
 EXPIRY_SECONDS = 30.0
-SUPERSEDED = "the job continues with another broker or as a later run, which has taken over its checkpoints"
+SUPERSEDED = (
+    "the job continues with another broker or as a later run, which has taken over its checkpoints"
+)
 
 LeaseState = Literal["running", "disconnected", "stopping"]
 Standing = Literal["held", "claimable", "superseded"]
@@ -39,20 +42,24 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
     if latest.term >= spec.term:
         return "superseded"
     if spec.continuation is None:
-        return "claimable"  # The launcher has read the records and the leases before it requested the run.
+        # The launcher has read the records and the leases before it requested the run.
+        return "claimable"
     if latest.run == spec.run and latest.completed:
         return "superseded"
-    # A continuation is opened without reading the storage, where another submission may have taken over.
+    # A continuation is opened without reading the storage, where another submission may have taken
+    # over.
     follows_own_term = latest.run == spec.run or latest.term < (spec.continuation.first_term or 0)
     follows_withdrawn_run = latest.event_log == event_log
     return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
 
 
-def registration(record: RunRecord | None, spec: JobSubmitted) -> Literal["now", "defer", "completed"]:
+def registration(
+    record: RunRecord | None, spec: JobSubmitted
+) -> Literal["now", "defer", "completed"]:
     """Decide when a survivor registers its run with a new event log, given that run's latest record.
 
-    The first registration determines the next term. A node that has missed a term would request one that is taken, so
-    it defers to the nodes that took part in that term.
+    The first registration determines the next term. A node that has missed a term would request one
+    that is taken, so it defers to the nodes that took part in that term.
     """
     if record is None or spec.term is None:
         return "now"
@@ -64,7 +71,8 @@ def registration(record: RunRecord | None, spec: JobSubmitted) -> Literal["now",
 def is_late(checkpoint: str, unfinished: Container[str]) -> bool:
     """Return whether readers ignore a checkpoint, given those that were uncommitted when its term ended.
 
-    A commit checks its term only after its files exist, so the claim of the next term lists every late checkpoint.
+    A commit checks its term only after its files exist, so the claim of the next term lists every
+    late checkpoint.
     """
     return checkpoint in unfinished
 
@@ -84,25 +92,45 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseWatch:
-    """What a new submission has observed of the leases. All times are on the observer's own clock."""
+    """What a new submission has observed of the leases.
 
-    leases: Mapping[str, Lease | None] = dataclasses.field(default_factory=dict)  # None if a file is incomplete.
+    All times are on the observer's own clock.
+    """
+
+    # None if a file is incomplete.
+    leases: Mapping[str, Lease | None] = dataclasses.field(default_factory=dict)
     unchanged_seconds: float = 0.0
     read_at: float | None = None
-    alive: Lease | None = None  # A lease that was renewed since the previous reading, and is not stopping.
+    # A lease that was renewed since the previous reading, and is not stopping.
+    alive: Lease | None = None
     was_slow: bool = False  # Whether any reading of these same leases was delayed.
 
     def after(self, leases: Mapping[str, Lease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
-        changed = {name: lease for name, lease in leases.items() if (name, lease) not in self.leases.items()}
+        changed = {
+            name: lease
+            for name, lease in leases.items()
+            if (name, lease) not in self.leases.items()
+        }
         gap = 0.0 if self.read_at is None else now - self.read_at
         is_slow = gap > RENEW_SECONDS
-        # An outage may have prevented the renewals too. If every reading is slow, the leases must still expire.
+        # An outage may have prevented the renewals too. If every reading is slow, the leases must
+        # still expire.
         if changed or (is_slow and not self.was_slow):
-            renewed = (lease for name, lease in changed.items() if lease is not None and name in self.leases)
+            renewed = (
+                lease
+                for name, lease in changed.items()
+                if lease is not None and name in self.leases
+            )
             alive = next((lease for lease in renewed if lease.state != "stopping"), None)
             return LeaseWatch(leases, 0.0, now, alive, is_slow)
-        return LeaseWatch(leases, self.unchanged_seconds + min(gap, RENEW_SECONDS), now, None, is_slow or self.was_slow)
+        return LeaseWatch(
+            leases,
+            self.unchanged_seconds + min(gap, RENEW_SECONDS),
+            now,
+            None,
+            is_slow or self.was_slow,
+        )
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
         """Decide whether a submission that uses `broker` may request the next term."""
@@ -113,6 +141,7 @@ class LeaseWatch:
         if self.alive is None:
             return "wait"
         known = [lease for lease in self.leases.values() if lease is not None]
-        # This node may replace the one that ran their broker. They then continue their run here, and it joins them.
+        # This node may replace the one that ran their broker. They then continue their run here,
+        # and it joins them.
         may_arrive = any(lease.broker == broker or lease.state == "disconnected" for lease in known)
         return "wait" if may_arrive and awaits_survivors else "refuse"

@@ -1,8 +1,9 @@
 """Compact dataset fingerprints, from which two workers can detect and locate differing samples.
 
-Each sample's digest is hashed together with its index. The first checksum is the XOR of these hashes over all samples.
-Checksum `b + 1` is the XOR over the samples whose index has bit `b` set. As in a Hamming code, the checksums that
-differ between two workers identify the indices of up to two differing samples.
+Each sample's digest is hashed together with its index. The first checksum is the XOR of these
+hashes over all samples. Checksum `b + 1` is the XOR over the samples whose index has bit `b` set.
+As in a Hamming code, the checksums that differ between two workers identify the indices of up to
+two differing samples.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from reknit.events import Content
 
 FEW = 8  # Number of samples whose digests are reported individually.
 TIERS = (64, 1024, 16_384, 262_144, 4_194_304)
-"""The numbers of samples after which a worker reports dataset checksums, as far as its time budget allows."""
+"""The numbers of samples after which a worker reports dataset checksums, as far as its time budget
+allows.
+"""
 
 
 def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]:
@@ -49,7 +52,8 @@ def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
 
 def _locate(delta: list[int]) -> tuple[int, ...]:
     """Return the one or two sample indices that explain a checksum difference, or `()` if more samples differ."""
-    total, bits = delta[0], delta[1:]
+    total = delta[0]
+    bits = delta[1:]
     single = {value for value in bits if value not in (0, total)}
     if not single:
         return (sum(1 << bit for bit, value in enumerate(bits) if value),)

@@ -21,7 +21,10 @@ class EpochOrder:
 
 
 def split_batches(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[Batch]:
-    """Split indices into batches of `size`. A smaller last batch is dropped if `drop_last` is set."""
+    """Split indices into batches of `size`.
+
+    A smaller last batch is dropped if `drop_last` is set.
+    """
     batches = [list(indices[start : start + size]) for start in range(0, len(indices), size)]
     if drop_last:
         return batches[:-1] if batches and len(batches[-1]) < size else batches
@@ -37,7 +40,8 @@ def split_by_rank(
         indices: The indices of all ranks, in which position `p` belongs to rank `p % ranks`.
         ranks: Number of ranks.
         size: Batch size per rank.
-        padding: Number of trailing indices that only pad the ranks to equal length. They are dropped.
+        padding: Number of trailing indices that only pad the ranks to equal length. They are
+            dropped.
         drop_last: Whether to drop each rank's last batch if it is incomplete.
     """
     per_rank = len(indices) // ranks
@@ -46,7 +50,8 @@ def split_by_rank(
     for start in range(0, per_rank - per_rank % size if drop_last else per_rank, size):
         positions = range(start, min(start + size, per_rank))
         step = [
-            list(indices[start * ranks + rank : min(positions.stop * ranks, real) : ranks]) for rank in range(ranks)
+            list(indices[start * ranks + rank : min(positions.stop * ranks, real) : ranks])
+            for rank in range(ranks)
         ]
         non_empty = [batch for batch in step if batch]
         found += _merge_singletons(non_empty) if len(positions) > 1 else non_empty
@@ -73,11 +78,13 @@ def interleave(per_rank: Sequence[Sequence[Batch]]) -> list[Batch]:
     return [batches[step] for step in range(longest) for batches in per_rank if step < len(batches)]
 
 
-def rebatch(batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len) -> list[Batch]:
+def rebatch(
+    batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len
+) -> list[Batch]:
     """Return exactly `count` batches, by merging the smallest adjacent batches or splitting the largest ones.
 
-    A sampler that batches by length yields a different number of batches in each epoch, but the number of steps is
-    fixed before training, and no sample may be dropped.
+    A sampler that batches by length yields a different number of batches in each epoch, but the
+    number of steps is fixed before training, and no sample may be dropped.
 
     Raises:
         ValueError: If there are fewer than `count` samples.

@@ -1,7 +1,7 @@
 """The shuffled sample order of an epoch, as a permutation of `[0, N)` that needs O(1) memory.
 
-The permutation is a four-round Feistel network over the smallest even-bit domain that contains N. It is reapplied until
-the value is below N (cycle walking; Black and Rogaway, 2002).
+The permutation is a four-round Feistel network over the smallest even-bit domain that contains N.
+It is reapplied until the value is below N (cycle walking; Black and Rogaway, 2002).
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ def shuffled(first: int, end: int, samples: int, seed: int, epoch: int) -> npt.N
 
 @functools.lru_cache(maxsize=8)
 def _ordered(samples: int, seed: int, epoch: int, block: int) -> npt.NDArray[np.int64]:
-    """Return one fixed-size block of an epoch's shuffled sample indices. Recently used blocks are cached."""
+    """Return one fixed-size block of an epoch's shuffled sample indices.
+
+    Recently used blocks are cached.
+    """
     end = min((block + 1) * _BLOCK, samples)
     ids = permute(np.arange(block * _BLOCK, end, dtype=np.uint64), samples, seed, epoch)
     ids.flags.writeable = False
@@ -52,12 +55,16 @@ def permute(
     half = max(1, -(-(samples - 1).bit_length() // 2))
     mask = np.uint64((1 << half) - 1)
     shift = np.uint64(half)
-    keys = [np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{r}".encode())) for r in range(_ROUNDS)]
+    keys = [
+        np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{r}".encode()))
+        for r in range(_ROUNDS)
+    ]
     out = positions.astype(np.uint64, copy=True)
     todo = np.ones(len(out), dtype=bool)
     while todo.any():
         x = out[todo]
-        left, right = x >> shift, x & mask
+        left = x >> shift
+        right = x & mask
         if back:  # The inverse swaps the halves and applies the keys in reverse order.
             left, right = right, left
         for key in reversed(keys) if back else keys:
@@ -69,7 +76,8 @@ def permute(
 
 
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    # The finalizer of SplitMix64 (Steele, Lea and Flood, 2014), in which every input bit affects every output bit.
+    # The finalizer of SplitMix64 (Steele, Lea and Flood, 2014), in which every input bit affects
+    # every output bit.
     x = (x ^ (x >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     x = (x ^ (x >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return x ^ (x >> np.uint64(31))

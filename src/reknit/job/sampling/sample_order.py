@@ -1,11 +1,15 @@
-"""Computes which samples belong to each micro-batch of each training step. The result is the same on all workers.
+"""Computes which samples belong to each micro-batch of each training step.
 
-A step consists of `slots` micro-batches of `micro_batch` samples each, taken in order from the epoch's permutation. The
-last step of an epoch divides the remaining samples evenly among as few micro-batches as possible. Batch normalization
-cannot train on a single sample, so a single remaining sample is either paired with a sample from the previous step or
-added to another micro-batch.
+The result is the same on all workers.
 
-If the script uses a custom sampler, the schedule contains only the number of micro-batches, not the sample indices.
+A step consists of `slots` micro-batches of `micro_batch` samples each, taken in order from the
+epoch's permutation. The last step of an epoch divides the remaining samples evenly among as few
+micro-batches as possible. Batch normalization cannot train on a single sample, so a single
+remaining sample is either paired with a sample from the previous step or added to another
+micro-batch.
+
+If the script uses a custom sampler, the schedule contains only the number of micro-batches, not the
+sample indices.
 """
 
 from __future__ import annotations
@@ -40,7 +44,8 @@ class SampleSchedule:
     seed: int  # Root seed of the sample order and of each micro-batch's random numbers.
     order: Order = "shuffled"
     left_out: int = 0  # Samples dropped from each epoch by `drop_last`.
-    batches: int = 0  # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    batches: int = 0
     most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
 
     def __post_init__(self) -> None:
@@ -53,8 +58,8 @@ class SampleSchedule:
                 )
         if self.left_out >= self.samples:
             raise UsageError(
-                f"drop_last drops all samples: the dataset has {self.samples}, fewer than one micro-batch of "
-                f"{self.micro_batch}",
+                f"drop_last drops all samples: the dataset has {self.samples}, fewer than one "
+                f"micro-batch of {self.micro_batch}",
                 hint="use a smaller batch_size, or set drop_last=False",
             )
 
@@ -64,9 +69,19 @@ class SampleSchedule:
     ) -> SampleSchedule:
         """Create the sample schedule for a streaming dataset, which lasts `steps` steps or else `epochs` epochs."""
         if steps is not None and steps < 1:
-            raise UsageError(f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer")
+            raise UsageError(
+                f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
+            )
         batches = (ENDLESS if steps is None else steps) * slots
-        return cls(1, micro_batch, slots, epochs if steps is None else 1, seed, order="stream", batches=batches)
+        return cls(
+            1,
+            micro_batch,
+            slots,
+            epochs if steps is None else 1,
+            seed,
+            order="stream",
+            batches=batches,
+        )
 
     @property
     def endless(self) -> bool:
@@ -92,7 +107,10 @@ class SampleSchedule:
 
     @property
     def taken(self) -> int:
-        """Number of samples used per epoch, after `drop_last`. Not valid if the script uses a custom sampler."""
+        """Number of samples used per epoch, after `drop_last`.
+
+        Not valid if the script uses a custom sampler.
+        """
         return self.samples - self.left_out
 
     @property
@@ -104,7 +122,9 @@ class SampleSchedule:
     def of_steps(self, steps: int) -> SampleSchedule:
         """Return a copy of the schedule that runs for `steps` steps, with as many epochs as that requires."""
         if steps < 1:
-            raise UsageError(f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer")
+            raise UsageError(
+                f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
+            )
         return dataclasses.replace(self, epochs=-(-steps // self.steps_per_epoch), most=steps)
 
     def epoch_of(self, step: int) -> int:
@@ -114,42 +134,56 @@ class SampleSchedule:
     def after(self, earlier: SampleSchedule, step: int) -> int:
         """Return the step at which this schedule continues after `step` steps of the schedule `earlier`.
 
-        The sample order depends only on the dataset size and the seed, so a run can resume with a different batch size.
+        The sample order depends only on the dataset size and the seed, so a run can resume with a
+        different batch size.
 
         Raises:
             UsageError: If the orders differ, or no step of this schedule starts at the same sample.
         """
-        draws = self.order == earlier.order == "draws"  # Extending such a run does not affect its earlier steps.
+        # Extending such a run does not affect its earlier steps.
+        draws = self.order == earlier.order == "draws"
         if self.samples != earlier.samples and not draws:
             raise UsageError(
-                f"the dataset has {self.samples} samples, but had {earlier.samples} in the earlier run, which "
-                "changes the sample order",
-                hint="resume with the same dataset, or load the weights into a new job with --init-from",
+                f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
+                "earlier run, which changes the sample order",
+                hint=(
+                    "resume with the same dataset, or load the weights into a new job with "
+                    "--init-from"
+                ),
             )
         if self.seed != earlier.seed:
             raise UsageError(
-                f"the seed is {self.seed}, but was {earlier.seed} in the earlier run, which changes the sample order",
+                f"the seed is {self.seed}, but was {earlier.seed} in the earlier run, which "
+                "changes the sample order",
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
         epoch, steps = (0, step) if draws else divmod(step, earlier.steps_per_epoch)
         if steps and self._batching() != earlier._batching():
             raise UsageError(
-                "the data loader samples or batches differently than in the earlier run, which stopped in the "
-                f"middle of epoch {epoch + 1}",
-                hint="resume with the same sampler, batch_size, drop_last and slots, or from a checkpoint at the end "
-                "of an epoch",
+                "the data loader samples or batches differently than in the earlier run, which "
+                f"stopped in the middle of epoch {epoch + 1}",
+                hint=(
+                    "resume with the same sampler, batch_size, drop_last and slots, or from a "
+                    "checkpoint at the end of an epoch"
+                ),
             )
         if self.batches or earlier.batches:
             return epoch * self.steps_per_epoch + steps
         used = steps * earlier.batch
         # Whether a single last sample borrows one from the previous step depends on the batch size.
-        borrowed = steps and not draws and self.span(used // self.batch)[0] != earlier.span(steps)[0]
+        borrowed = (
+            steps and not draws and self.span(used // self.batch)[0] != earlier.span(steps)[0]
+        )
         if used % self.batch or borrowed:
             raise UsageError(
-                f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but was "
-                f"{earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier run. The run "
-                f"cannot resume after sample {used} of epoch {epoch + 1}, which is no longer a step boundary",
-                hint=f"use slots × micro_batch = {earlier.batch}, or another number that divides {used}",
+                f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but "
+                f"was {earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
+                f"run. The run cannot resume after sample {used} of epoch {epoch + 1}, which is "
+                "no longer a step boundary",
+                hint=(
+                    f"use slots × micro_batch = {earlier.batch}, or another number that divides "
+                    f"{used}"
+                ),
             )
         return epoch * self.steps_per_epoch + used // self.batch
 
@@ -166,7 +200,9 @@ class SampleSchedule:
         if self.batches:
             first = (step % self.steps_per_epoch) * self.slots
             return first, min(first + self.slots, self.batches)
-        steps, batch, taken = self.steps_per_epoch, self.batch, self.taken
+        steps = self.steps_per_epoch
+        batch = self.batch
+        taken = self.taken
         left = steps - 1 - step % steps
         first = (step % steps) * batch
         end = min(first + batch, taken)
@@ -216,11 +252,13 @@ class SampleSchedule:
     def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
         """Return the dataset indices of the samples in micro-batch `slot` of a step, with shape `(n,)`.
 
-        `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if `micro_batch` is 2. This method
-        cannot be used if the script has a custom sampler.
+        `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if
+        `micro_batch` is 2. This method cannot be used if the script has a custom sampler.
         """
         if self.batches:
-            raise AssertionError("slot_samples is not available when the script uses a custom sampler")
+            raise AssertionError(
+                "slot_samples is not available when the script uses a custom sampler"
+            )
         from . import permutation  # noqa: PLC0415 - imports NumPy, which services do not need
 
         first, end = self.slot_span(step, slot)
@@ -230,8 +268,13 @@ class SampleSchedule:
 
 
 def schedule_of(terms: Terms) -> SampleSchedule:
-    """Return the sample schedule for a run configuration. Raise `UsageError` if the configuration is invalid."""
-    return SampleSchedule(**{field.name: getattr(terms, field.name) for field in dataclasses.fields(SampleSchedule)})
+    """Return the sample schedule for a run configuration.
+
+    Raise `UsageError` if the configuration is invalid.
+    """
+    return SampleSchedule(
+        **{field.name: getattr(terms, field.name) for field in dataclasses.fields(SampleSchedule)}
+    )
 
 
 def known_schedule(terms: Terms | None) -> SampleSchedule | None:

@@ -10,7 +10,9 @@ from collections import Counter
 from collections.abc import Iterable
 
 LAST_BUCKET = 22
-"""Index of the last bucket of the step time histogram, which ends at 70 minutes and also counts longer steps."""
+"""Index of the last bucket of the step time histogram, which ends at 70 minutes and also counts
+longer steps.
+"""
 
 
 def bucket_index(seconds: float) -> int:

@@ -1,9 +1,10 @@
 """Tracks a run's position in a streaming dataset and divides the dataset's samples into micro-batches.
 
-The dataset is split into one partition (`lane` in the code) for each micro-batch of a step. A worker reads only the
-partitions of the micro-batches that it computes. A dataset that cannot be split has a single partition, which every
-worker reads and divides into consecutive micro-batches. An exhausted partition yields empty micro-batches, and the
-epoch ends when all partitions are exhausted.
+The dataset is split into one partition (`lane` in the code) for each micro-batch of a step. A
+worker reads only the partitions of the micro-batches that it computes. A dataset that cannot be
+split has a single partition, which every worker reads and divides into consecutive micro-batches.
+An exhausted partition yields empty micro-batches, and the epoch ends when all partitions are
+exhausted.
 """
 
 from __future__ import annotations
@@ -12,9 +13,13 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 
 SNAPSHOT_INTERVAL = 16
-"""Steps between two snapshots of a streaming dataset's state, which limits the batches reread after a failure."""
+"""Steps between two snapshots of a streaming dataset's state, which limits the batches reread after
+a failure.
+"""
 CHEAP = 4096
-"""Maximum number of samples that a worker rereads from a streaming dataset to verify another worker's result."""
+"""Maximum number of samples that a worker rereads from a streaming dataset to verify another
+worker's result.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,7 +32,8 @@ class LaneNote:
     size: int  # Number of samples in the micro-batch.
     ended: bool = False  # Whether the partition is exhausted.
     last: bool = False  # Whether this is the run's last epoch.
-    state: bytes = b""  # The stream's state before this micro-batch, with data to verify it. May be empty.
+    # The stream's state before this micro-batch, with data to verify it. May be empty.
+    state: bytes = b""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,7 +56,8 @@ class StreamLayout:
     def marked(self, lane: int, offset: int) -> bool:
         """Return whether to save the state of a streaming dataset's partition at this sample offset.
 
-        The snapshots are staggered, so that different partitions save their state in different steps.
+        The snapshots are staggered, so that different partitions save their state in different
+        steps.
         """
         stride = self.begin(1, 0)
         return offset % stride == 0 and (offset // stride + lane) % SNAPSHOT_INTERVAL == 0
@@ -58,8 +65,8 @@ class StreamLayout:
     def samples(self, begin: int, length: int | None) -> tuple[int, int]:
         """Return the sample offsets `[first, end)` of the micro-batch that starts at `begin` in a stream partition.
 
-        `length` is the number of samples in the partition, if known. A single last sample is added to the previous
-        micro-batch, because batch normalization cannot train on it.
+        `length` is the number of samples in the partition, if known. A single last sample is added
+        to the previous micro-batch, because batch normalization cannot train on it.
         """
         end = begin + self.size
         if length is None:
@@ -80,14 +87,20 @@ class Position:
     epoch: int = 0
     first: int = 0  # The step at which the epoch started.
     states: Mapping[int, tuple[int, bytes]] = dataclasses.field(default_factory=dict)
-    """The latest saved state of each partition of a streaming dataset, as `(step within the epoch, state)`."""
+    """The latest saved state of each partition of a streaming dataset, as
+    `(step within the epoch, state)`.
+    """
     over: bool = False  # Whether the last epoch has ended.
 
-    def after(self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout) -> Position:
+    def after(
+        self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout
+    ) -> Position:
         """Return the read position in a streaming dataset after a step, given the workers' reports."""
         if sum(note.ended for _, note in notes) == cut.slots:
             return Position(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
-        reported = {cut.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state}
+        reported = {
+            cut.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
+        }
         return dataclasses.replace(self, states={**self.states, **reported}) if reported else self
 
 

@@ -28,9 +28,12 @@ class AlertDefinition:
 
 
 class AlertType(enum.Enum):
-    """Every alert that the monitor can raise. The rules that detect them are in `services/monitor/rules/`.
+    """Every alert that the monitor can raise.
 
-    At most one variant of an alert is active for a subject. A variant supersedes those that are declared before it.
+    The rules that detect them are in `services/monitor/rules/`.
+
+    At most one variant of an alert is active for a subject. A variant supersedes those that are
+    declared before it.
     """
 
     # Failures
@@ -70,7 +73,10 @@ class AlertType(enum.Enum):
         name="worker-lost",
         variant="partitioned",
         severity="warning",
-        description="A running worker was evicted because a network partition separates it from the other workers.",
+        description=(
+            "A running worker was evicted because a network partition separates it from the "
+            "other workers."
+        ),
         action="Check the network between the hosts. The worker rejoins automatically.",
     )
     SYNC_STALLED = AlertDefinition(
@@ -84,51 +90,69 @@ class AlertType(enum.Enum):
         name="job-recovering",
         variant="stalled",
         severity="warning",
-        description="No step was committed for 10 seconds after a membership change, or for three step times if "
-        "that is longer.",
+        description=(
+            "No step was committed for 10 seconds after a membership change, or for three step "
+            "times if that is longer."
+        ),
         action="Check the phase of each worker with `reknit status`.",
     )
     INSUFFICIENT_WORKERS = AlertDefinition(
         name="insufficient-workers",
         severity="warning",
-        description="The job has been paused for 60 seconds because too few workers have joined or remained.",
+        description=(
+            "The job has been paused for 60 seconds because too few workers have joined or "
+            "remained."
+        ),
         action="Start more nodes.",
     )
     INSUFFICIENT_WORKERS_AFTER_FAILURE = AlertDefinition(
         name="insufficient-workers",
         variant="after-failure",
         severity="critical",
-        description="The job has been paused for 5 seconds because failures left it with too few workers.",
+        description=(
+            "The job has been paused for 5 seconds because failures left it with too few workers."
+        ),
         action="Restart or replace the failed nodes.",
     )
     NODE_QUARANTINED = AlertDefinition(
         name="node-quarantined",
         severity="warning",
-        description="New workers of a node are temporarily not admitted, because the node or its workers failed "
-        "repeatedly.",
+        description=(
+            "New workers of a node are temporarily not admitted, because the node or its workers "
+            "failed repeatedly."
+        ),
         action="Check the machine and the logs of its workers.",
     )
     NODE_FLAPPING = AlertDefinition(
         name="node-quarantined",
         variant="flapping",
         severity="warning",
-        description="A node has left and rejoined so often that it is quarantined for at least 20 seconds.",
+        description=(
+            "A node has left and rejoined so often that it is quarantined for at least 20 seconds."
+        ),
         action="Drain the node and check the machine.",
     )
     NODE_UNHEALTHY = AlertDefinition(
         name="node-quarantined",
         variant="health-check",
         severity="critical",
-        description="The command of --health-check failed or timed out on a node. The alert includes its output.",
-        action="Repair or replace the machine. It is admitted again as soon as it passes the check.",
+        description=(
+            "The command of --health-check failed or timed out on a node. The alert includes its "
+            "output."
+        ),
+        action=(
+            "Repair or replace the machine. It is admitted again as soon as it passes the check."
+        ),
     )
 
     # Connectivity
     HEARTBEATS_MISSED = AlertDefinition(
         name="heartbeats-missed",
         severity="warning",
-        description="A worker or an agent has sent no heartbeat for 15 seconds, or the whole job has sent none for "
-        "10 seconds.",
+        description=(
+            "A worker or an agent has sent no heartbeat for 15 seconds, or the whole job has "
+            "sent none for 10 seconds."
+        ),
         action="Check that the process is running and that it can reach the broker.",
     )
     NODE_UNREACHABLE = AlertDefinition(
@@ -140,14 +164,23 @@ class AlertType(enum.Enum):
     LINK_ERRORS = AlertDefinition(
         name="link-errors",
         severity="warning",
-        description="The connections of a node broke three times within ten minutes, although no worker failed.",
+        description=(
+            "The connections of a node broke three times within ten minutes, although no worker "
+            "failed."
+        ),
         action="Check the node's network, or drain the node.",
     )
     REDUCTION_SERVER_LOST = AlertDefinition(
         name="reduction-server-lost",
         severity="warning",
-        description="A reduction server has sent no heartbeat for more than 15 seconds, although it was not drained.",
-        action="Check the server's machine, and restart the server under the same name. Training continues without it.",
+        description=(
+            "A reduction server has sent no heartbeat for more than 15 seconds, although it was "
+            "not drained."
+        ),
+        action=(
+            "Check the server's machine, and restart the server under the same name. Training "
+            "continues without it."
+        ),
     )
 
     # Progress
@@ -161,42 +194,67 @@ class AlertType(enum.Enum):
         name="no-progress",
         variant="user-code",
         severity="warning",
-        description="One evaluation batch, or the code between two steps on all workers, has taken five times as long "
-        "as `--stuck-after`.",
+        description=(
+            "One evaluation batch, or the code between two steps on all workers, has taken five "
+            "times as long as `--stuck-after`."
+        ),
         action="Inspect the workers with `py-spy dump`, or increase `--stuck-after`.",
     )
     RANK_HUNG = AlertDefinition(
         name="no-progress",
         variant="collective",
         severity="warning",
-        description="In restart mode, ranks have waited in a collective for longer than `--hang-alert-after`, or no "
-        "rank in `state.loop()` has run a step or a collective for that long.",
-        action="Read the stack in the alert. If `--stuck-after` is set, a hung job restarts automatically.",
+        description=(
+            "In restart mode, ranks have waited in a collective for longer than "
+            "`--hang-alert-after`, or no rank in `state.loop()` has run a step or a collective "
+            "for that long."
+        ),
+        action=(
+            "Read the stack in the alert. If `--stuck-after` is set, a hung job restarts "
+            "automatically."
+        ),
     )
     NO_PROGRESS = AlertDefinition(
         name="no-progress",
         severity="critical",
-        description="In ring mode, the ring has waited for a worker, or has committed no step, for `--stuck-after` "
-        "seconds.",
-        action="Check the phase of each worker with `reknit status`, and inspect it with `py-spy dump`.",
+        description=(
+            "In ring mode, the ring has waited for a worker, or has committed no step, for "
+            "`--stuck-after` seconds."
+        ),
+        action=(
+            "Check the phase of each worker with `reknit status`, and inspect it with `py-spy "
+            "dump`."
+        ),
     )
     CHECKPOINT_FAILED = AlertDefinition(
         name="checkpoint-failed",
         severity="warning",
         description="The latest checkpoint could not be written.",
-        action="Unless a writer was lost, check the free space and the permissions of the checkpoint storage.",
+        action=(
+            "Unless a writer was lost, check the free space and the permissions of the "
+            "checkpoint storage."
+        ),
     )
     CHECKPOINT_OVERDUE = AlertDefinition(
         name="checkpoint-overdue",
         severity="warning",
         description="No checkpoint was committed for twice the checkpoint interval.",
-        action="Check that the checkpoint storage responds. Use a longer interval if saves are that slow.",
+        action=(
+            "Check that the checkpoint storage responds. Use a longer interval if saves are that "
+            "slow."
+        ),
     )
     REPLICATION_FAILED = AlertDefinition(
         name="replication-failed",
         severity="warning",
-        description="A rank failed to copy its latest snapshot to another node, so it would be lost with its node.",
-        action="Check that the nodes can connect to each other's agents, and that they have enough free memory.",
+        description=(
+            "A rank failed to copy its latest snapshot to another node, so it would be lost with "
+            "its node."
+        ),
+        action=(
+            "Check that the nodes can connect to each other's agents, and that they have enough "
+            "free memory."
+        ),
     )
 
     # Numerics
@@ -205,7 +263,9 @@ class AlertType(enum.Enum):
         variant="gradient",
         severity="info",
         description="A gradient is NaN or infinite, although the loss is finite.",
-        action="This is normal with a `GradScaler`. Without one, resume from an earlier checkpoint.",
+        action=(
+            "This is normal with a `GradScaler`. Without one, resume from an earlier checkpoint."
+        ),
     )
     NON_FINITE_LOSS = AlertDefinition(
         name="non-finite-values",
@@ -218,48 +278,83 @@ class AlertType(enum.Enum):
         name="non-finite-values",
         variant="state",
         severity="critical",
-        description="A tensor in `reknit.State` became NaN or infinite, and a rollback is disabled or did not help.",
-        action="Check the data, the model and the hardware. Continue with `--skip-steps` or `--rollback-to`.",
+        description=(
+            "A tensor in `reknit.State` became NaN or infinite, and a rollback is disabled or "
+            "did not help."
+        ),
+        action=(
+            "Check the data, the model and the hardware. Continue with `--skip-steps` or "
+            "`--rollback-to`."
+        ),
     )
     TRANSIENT_FAULT = AlertDefinition(
         name="transient-fault",
         severity="warning",
-        description="Since the latest restart, a replay has corrected non-finite values or replicas that differed.",
-        action="The result is not affected. If this recurs, test the hardware, starting with any node that is named.",
+        description=(
+            "Since the latest restart, a replay has corrected non-finite values or replicas that "
+            "differed."
+        ),
+        action=(
+            "The result is not affected. If this recurs, test the hardware, starting with any "
+            "node that is named."
+        ),
     )
     REPLICAS_DIFFER = AlertDefinition(
         name="worker-diverged",
         variant="replicas",
         severity="warning",
-        description="In restart mode, the DDP replicas differ, and a rollback is disabled or did not help.",
-        action="Unless the script intends this, as in local SGD, look for an update that depends on the rank.",
+        description=(
+            "In restart mode, the DDP replicas differ, and a rollback is disabled or did not help."
+        ),
+        action=(
+            "Unless the script intends this, as in local SGD, look for an update that depends on "
+            "the rank."
+        ),
     )
     REPLICA_OUTLIER = AlertDefinition(
         name="worker-diverged",
         variant="outlier",
         severity="critical",
-        description="In restart mode, one DDP replica differs from an agreeing majority, and a rollback is disabled or "
-        "did not help.",
-        action="Unless the script treats that rank differently, drain its node and roll back to an earlier checkpoint.",
+        description=(
+            "In restart mode, one DDP replica differs from an agreeing majority, and a rollback "
+            "is disabled or did not help."
+        ),
+        action=(
+            "Unless the script treats that rank differently, drain its node and roll back to an "
+            "earlier checkpoint."
+        ),
     )
     WORKER_DIVERGED = AlertDefinition(
         name="worker-diverged",
         severity="warning",
-        description="The state of a worker differed from that of the others, so the worker is resyncing.",
-        action="Check that the script's update is deterministic. If this recurs, test the node's memory.",
+        description=(
+            "The state of a worker differed from that of the others, so the worker is resyncing."
+        ),
+        action=(
+            "Check that the script's update is deterministic. If this recurs, test the node's "
+            "memory."
+        ),
     )
     DIVERGED_WORKER_EVICTED = AlertDefinition(
         name="worker-diverged",
         variant="evicted",
         severity="critical",
-        description="A worker was evicted because its data or its gradients differ from those of the others.",
-        action="Compare its data with another node's, check for untracked state, and test its hardware.",
+        description=(
+            "A worker was evicted because its data or its gradients differ from those of the "
+            "others."
+        ),
+        action=(
+            "Compare its data with another node's, check for untracked state, and test its "
+            "hardware."
+        ),
     )
     REPEATED_DIVERGENCE = AlertDefinition(
         name="worker-diverged",
         variant="repeated",
         severity="critical",
-        description="Workers on the same node diverged twice in one run, which suggests faulty memory.",
+        description=(
+            "Workers on the same node diverged twice in one run, which suggests faulty memory."
+        ),
         action="Drain the node and test its memory.",
     )
     EVALUATION_MISMATCH = AlertDefinition(
@@ -271,102 +366,157 @@ class AlertType(enum.Enum):
     RESIZE_FAILED = AlertDefinition(
         name="resize-failed",
         severity="warning",
-        description="In restart mode, the ranks failed at a new world size before their first step. The job uses "
-        "another size or waits for one, and tries the failed size again later.",
-        action="Fix the cause and run `reknit restart`, or exclude the size with a list in `--nnodes`.",
+        description=(
+            "In restart mode, the ranks failed at a new world size before their first step. The "
+            "job uses another size or waits for one, and tries the failed size again later."
+        ),
+        action=(
+            "Fix the cause and run `reknit restart`, or exclude the size with a list in `--nnodes`."
+        ),
     )
     LOSS_SPIKE = AlertDefinition(
         name="loss-spike",
         severity="warning",
-        description="In restart mode, several consecutive values of the logged loss were more than six standard "
-        "deviations above its recent mean. A checkpoint from before the spike is kept.",
-        action="If the loss does not recover, roll back with the command in the alert or in the final summary.",
+        description=(
+            "In restart mode, several consecutive values of the logged loss were more than six "
+            "standard deviations above its recent mean. A checkpoint from before the spike is "
+            "kept."
+        ),
+        action=(
+            "If the loss does not recover, roll back with the command in the alert or in the "
+            "final summary."
+        ),
     )
     RESUME_DIFFERS = AlertDefinition(
         name="resume-differs",
         severity="critical",
-        description="The steps that `reknit.State` repeated after a restart gave different results than before.",
-        action="Pass the missing state to `reknit.State`, and check the script with `--test-resume`. To stop such a "
-        "job automatically, set `--on-resume-mismatch stop`.",
+        description=(
+            "The steps that `reknit.State` repeated after a restart gave different results than "
+            "before."
+        ),
+        action=(
+            "Pass the missing state to `reknit.State`, and check the script with "
+            "`--test-resume`. To stop such a job automatically, set `--on-resume-mismatch stop`."
+        ),
     )
     RUN_NONDETERMINISTIC = AlertDefinition(
         name="run-nondeterministic",
         severity="warning",
-        description="The run is not bitwise reproducible, because its kernels are nondeterministic, a worker's "
-        "hardware or numerics differ, or the script uses unseeded randomness.",
-        action="This is normal on GPUs. For reproducible results, call `torch.use_deterministic_algorithms(True)`, "
-        "disable `cudnn.benchmark`, remove `--numerics relaxed`, and seed the script's random number generators.",
+        description=(
+            "The run is not bitwise reproducible, because its kernels are nondeterministic, a "
+            "worker's hardware or numerics differ, or the script uses unseeded randomness."
+        ),
+        action=(
+            "This is normal on GPUs. For reproducible results, call "
+            "`torch.use_deterministic_algorithms(True)`, disable `cudnn.benchmark`, remove "
+            "`--numerics relaxed`, and seed the script's random number generators."
+        ),
     )
 
     # Performance and resources
     STRAGGLER = AlertDefinition(
         name="straggler",
         severity="warning",
-        description="For 10 seconds, a worker has needed more than twice the median compute time per micro-batch.",
+        description=(
+            "For 10 seconds, a worker has needed more than twice the median compute time per "
+            "micro-batch."
+        ),
         action="Check what else runs on the node, or declare its speed with `--label speed=...`.",
     )
     STRAGGLER_WORSENING = AlertDefinition(
         name="straggler",
         variant="worsening",
         severity="warning",
-        description="A worker has been slowing down for at least a minute, and is now three times as slow as the "
-        "others.",
+        description=(
+            "A worker has been slowing down for at least a minute, and is now three times as "
+            "slow as the others."
+        ),
         action="Replace the worker. If its replacement also slows down, drain the node.",
     )
     SLOW_RANK = AlertDefinition(
         name="straggler",
         variant="rank",
         severity="warning",
-        description="In restart mode, the other ranks have spent at least 15% of the last 40 seconds waiting for a "
-        "rank on this node.",
-        action="Read the rank's stack in the alert, and check its data loading and its device, or drain the node.",
+        description=(
+            "In restart mode, the other ranks have spent at least 15% of the last 40 seconds "
+            "waiting for a rank on this node."
+        ),
+        action=(
+            "Read the rank's stack in the alert, and check its data loading and its device, or "
+            "drain the node."
+        ),
     )
     LOAD_IMBALANCE = AlertDefinition(
         name="straggler",
         variant="imbalance",
         severity="info",
-        description="Workers wait for each other for a quarter of the compute time, because a step has too few slots.",
+        description=(
+            "Workers wait for each other for a quarter of the compute time, because a step has "
+            "too few slots."
+        ),
         action="Use more slots with smaller micro-batches, or drain the slowest worker.",
     )
     MEMORY_GROWTH = AlertDefinition(
         name="memory-low",
         variant="growth",
         severity="warning",
-        description="At the current growth of its workers, a node will run out of memory within ten minutes.",
+        description=(
+            "At the current growth of its workers, a node will run out of memory within ten "
+            "minutes."
+        ),
         action="Replace the worker that the alert names, and look for a memory leak in the script.",
     )
     MEMORY_PRESSURE = AlertDefinition(
         name="memory-low",
         variant="pressure",
         severity="warning",
-        description="For 15 seconds, a node has been stalled on memory for at least a quarter of the time.",
+        description=(
+            "For 15 seconds, a node has been stalled on memory for at least a quarter of the time."
+        ),
         action="Drain the node, or run fewer workers on it.",
     )
     DISK_SPACE_LOW = AlertDefinition(
         name="disk-space-low",
         severity="warning",
-        description="The disk that holds a node's logs has less than 64 MiB free, or will be full within 15 minutes.",
+        description=(
+            "The disk that holds a node's logs has less than 64 MiB free, or will be full within "
+            "15 minutes."
+        ),
         action="Free disk space, keep fewer checkpoints, or drain the node.",
     )
     STATE_DIRECTORY_FAILING = AlertDefinition(
         name="state-directory-failing",
         severity="warning",
-        description="A node's state directory is full, returns errors, or has not responded for 10 seconds. Training "
-        "continues, but copies of the output are dropped.",
-        action="Free space or repair the file system. For later jobs, set `REKNIT_HOME` to a different directory.",
+        description=(
+            "A node's state directory is full, returns errors, or has not responded for 10 "
+            "seconds. Training continues, but copies of the output are dropped."
+        ),
+        action=(
+            "Free space or repair the file system. For later jobs, set `REKNIT_HOME` to a "
+            "different directory."
+        ),
     )
     SCALING_UNAVAILABLE = AlertDefinition(
         name="scaling-recommended",
         variant="unavailable",
         severity="info",
-        description="A job in restart mode has an `--autoscale` goal, but its script does not report any steps.",
-        action="Use `reknit.State`, without which reknit can neither measure the job nor resize it safely.",
+        description=(
+            "A job in restart mode has an `--autoscale` goal, but its script does not report any "
+            "steps."
+        ),
+        action=(
+            "Use `reknit.State`, without which reknit can neither measure the job nor resize it "
+            "safely."
+        ),
     )
     SCALING_RECOMMENDED = AlertDefinition(
         name="scaling-recommended",
         severity="info",
         description="A different number of workers would meet the job's `--autoscale` goal better.",
-        action="Run the `reknit scale` command that the alert suggests, unless the job scales automatically.",
+        action=(
+            "Run the `reknit scale` command that the alert suggests, unless the job scales "
+            "automatically."
+        ),
     )
 
 
@@ -375,19 +525,26 @@ ALL = "all"  # A silence with this name matches every alert.
 
 
 def alerts_of(status: Status) -> dict[str, Any]:
-    """Return the fields of `Status` that describe alerts. These fields are preserved when a new run starts."""
+    """Return the fields of `Status` that describe alerts.
+
+    These fields are preserved when a new run starts.
+    """
     return {name: getattr(status, name) for name in ("alerts", "numbers", "raised_at", "silences")}
 
 
 def with_alert(status: Status, event: Alert, wall: float) -> Status:
-    """Return the job status after an alert was raised or cleared. Late events of earlier incidents are ignored."""
+    """Return the job status after an alert was raised or cleared.
+
+    Late events of earlier incidents are ignored.
+    """
     key = (event.alert, event.subject)
     if event.number < status.numbers.get(key, 0):
         return status
     alerts = {k: a for k, a in status.alerts.items() if k != key}
     raised_at = {k: at for k, at in status.raised_at.items() if k != key}
     if event.state == "raised":
-        alerts[key], raised_at[key] = event, wall
+        alerts[key] = event
+        raised_at[key] = wall
     numbers = {**status.numbers, key: event.number}
     return frozen.replace(status, alerts=alerts, raised_at=raised_at, numbers=numbers)
 
@@ -400,8 +557,8 @@ def with_silence(status: Status, event: AlertSilenced) -> Status:
 def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None:
     """Return the user's request to silence an alert, or None if the alert was never silenced.
 
-    If several requests match, the one that ends last is returned, even if it has expired. Silencing a node also
-    silences its workers.
+    If several requests match, the one that ends last is returned, even if it has expired. Silencing
+    a node also silences its workers.
     """
     worker = status.workers.get(subject)
     abouts = {subject, "", worker.node if worker is not None else ""}
@@ -437,6 +594,13 @@ def group_alerts(alerts: Iterable[Alert]) -> list[AlertGroup]:
 
 
 def _group(found: list[Alert]) -> AlertGroup:
-    first, subjects = found[0], tuple(dict.fromkeys(alert.subject for alert in found))
-    more = f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})" if len(subjects) > 1 else ""
-    return AlertGroup(first.alert, first.state, first.severity, subjects, first.reason + more, first.suggestion)
+    first = found[0]
+    subjects = tuple(dict.fromkeys(alert.subject for alert in found))
+    more = (
+        f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})"
+        if len(subjects) > 1
+        else ""
+    )
+    return AlertGroup(
+        first.alert, first.state, first.severity, subjects, first.reason + more, first.suggestion
+    )

@@ -18,7 +18,17 @@ from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_seve
 from .worker_counts import count_spares
 
 _PROGRESS_FIELDS = (
-    *("committed", "steps", "epoch", "epochs", "samples", "rate", "step_seconds", "seconds_left", "loss"),
+    *(
+        "committed",
+        "steps",
+        "epoch",
+        "epochs",
+        "samples",
+        "rate",
+        "step_seconds",
+        "seconds_left",
+        "loss",
+    ),
     *("loss_finite", "computed_again", "snapshot_step", "collective_rate", "metrics"),
 )
 _RING_WORKER_FIELDS = ("step", "slots", "rate", "step_seconds", "compute_seconds", "loss")
@@ -26,12 +36,18 @@ _SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
-    """Explain why a run is not bitwise reproducible. `worker` is empty if no single worker is the cause."""
+    """Explain why a run is not bitwise reproducible.
+
+    `worker` is empty if no single worker is the cause.
+    """
     return f"{worker} was admitted although {difference}" if worker else difference
 
 
 def describe_reduction(servers: int, reason: str) -> str:
-    """Describe who adds the gradients and why. `servers` is the number of reduction servers in use."""
+    """Describe who adds the gradients and why.
+
+    `servers` is the number of reduction servers in use.
+    """
     where = f"on {format_count(servers, 'reduction server')}" if servers else "by the workers"
     return f"gradients are added {where}: {reason}"
 
@@ -39,12 +55,18 @@ def describe_reduction(servers: int, reason: str) -> str:
 def report(status: Status, now: float | None = None) -> dict[str, Any]:
     """Return a job's state, progress, workers, nodes, checkpoints and alerts as a JSON-serializable dictionary.
 
-    `now` is the caller's monotonic time, from which the age of heartbeats is computed. Pass None if the status was
-    built from the event log alone.
+    `now` is the caller's monotonic time, from which the age of heartbeats is computed. Pass None if
+    the status was built from the event log alone.
     """
     world = None if status.ringless else status.world
-    spec, end, plan = status.spec, status.finished, status.plan
-    ranks = {m.worker: rank for rank, m in enumerate(world.members)} if world and world.mode == "restart" else {}
+    spec = status.spec
+    end = status.finished
+    plan = status.plan
+    ranks = (
+        {m.worker: rank for rank, m in enumerate(world.members)}
+        if world and world.mode == "restart"
+        else {}
+    )
     return {
         "job": status.job,
         "run": status.run,
@@ -79,7 +101,11 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "workers": [
             _worker(worker, now, status)
             | ({"rank": ranks[worker.worker]} if worker.worker in ranks else {})
-            | ({"state": "leasing"} if worker.state == "starting" and worker.worker in status.leases.nodes else {})
+            | (
+                {"state": "leasing"}
+                if worker.state == "starting" and worker.worker in status.leases.nodes
+                else {}
+            )
             for worker in _workers_with_liveness(status, now)
         ],
         "deferred_growth": deferred_growth(status),
@@ -99,7 +125,10 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         ],
         "hosts": _hosts(status),
         "gradient_dtype": spec.gradient_dtype if spec else "fp32",
-        "reduction": {"reason": status.reduction.reason if status.reduction else "", "servers": _servers(status, now)},
+        "reduction": {
+            "reason": status.reduction.reason if status.reduction else "",
+            "servers": _servers(status, now),
+        },
         "plan": {
             **_fields(plan, "generation version slots reason"),
             "ranges": {r.worker: [r.first, r.end] for r in plan.ranges},
@@ -121,7 +150,10 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             }
             for alert in sort_by_severity(status.alerts)
         ],
-        "silences": [_fields(s, "alert subject until seconds reason") for _, s in sorted(status.silences.items())],
+        "silences": [
+            _fields(s, "alert subject until seconds reason")
+            for _, s in sorted(status.silences.items())
+        ],
         "worlds": [
             {
                 **_fields(w, "generation status reason planned"),
@@ -149,7 +181,9 @@ def _resume(status: Status) -> dict[str, Any]:
 def _in_memory(status: Status) -> dict[str, Any]:
     """Describe the latest in-memory checkpoint: its step, the nodes that hold a copy, and its size in bytes."""
     heartbeats = [
-        n.heartbeat for n in status.nodes.values() if n.up and n.heartbeat is not None and n.heartbeat.copied >= 0
+        n.heartbeat
+        for n in status.nodes.values()
+        if n.up and n.heartbeat is not None and n.heartbeat.copied >= 0
     ]
     return {
         "step": max((p.copied for p in heartbeats), default=-1),
@@ -173,18 +207,28 @@ def _reason(status: Status) -> str:
     if status.finished is not None:
         return status.finished.reason
     if status.interrupted:
-        return "all nodes have left"  # The last membership is paused, but no process remains to wait for a worker.
+        # The last membership is paused, but no process remains to wait for a worker.
+        return "all nodes have left"
     if status.world is not None and status.world.retry_at is not None:
         clock_time = format_time_of_day(status.world.retry_at)
         return f"the script keeps failing; the next attempt starts at {clock_time}"
     awaiting = (
-        f"waiting for {status.world.awaiting}" if status.world and status.world.awaiting and not status.ringless else ""
+        f"waiting for {status.world.awaiting}"
+        if status.world and status.world.awaiting and not status.ringless
+        else ""
     )
-    return awaiting or status.stopping or (status.degraded_reason if status.state == "degraded" else "")
+    return (
+        awaiting
+        or status.stopping
+        or (status.degraded_reason if status.state == "degraded" else "")
+    )
 
 
 def _hosts(status: Status) -> list[dict[str, Any]]:
-    """Return each host of the job's host list with its running nodes. A host without nodes has not joined yet."""
+    """Return each host of the job's host list with its running nodes.
+
+    A host without nodes has not joined yet.
+    """
     on: dict[str, list[str]] = {host.host: [] for host in status.hosts}
     listed = HostIndex(status.hosts)
     for node in status.nodes.values():
@@ -195,7 +239,10 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
 
 
 def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
-    """Return the reduction servers of an unfinished run. A share, bandwidth or total that is not known is 0."""
+    """Return the reduction servers of an unfinished run.
+
+    A share, bandwidth or total that is not known is 0.
+    """
     if status.finished is not None:
         return []
     choice = status.reduction
@@ -205,7 +252,10 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
             "state": state,
             "share": choice.shares.get(name, 0.0) if choice else 0.0,
             "bandwidth": choice.bandwidth.get(name, 0.0) if choice else 0.0,
-            **{total: getattr(server.heartbeat, total) if server.heartbeat else 0 for total in _SERVER_TOTALS},
+            **{
+                total: getattr(server.heartbeat, total) if server.heartbeat else 0
+                for total in _SERVER_TOTALS
+            },
         }
         for name, server in sorted(status.servers.items())
         if (state := _server_state(server, now)) != "drained"
@@ -222,20 +272,24 @@ def _server_state(server: Server, now: float | None) -> str:
 def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:
     """Return all workers, marking joining workers as `unresponsive` if their node sends no heartbeats.
 
-    A node that loses power or its network publishes no event, and its departure is not recorded for a minute. No worker
-    is marked if the heartbeats of all nodes are missing.
+    A node that loses power or its network publishes no event, and its departure is not recorded for
+    a minute. No worker is marked if the heartbeats of all nodes are missing.
     """
     workers = _in_ring_order(status)
 
     def is_overdue(last_heartbeat: float | None) -> bool:
         return now is not None and (last_heartbeat is None or now - last_heartbeat > SILENT)
 
-    unresponsive = {name for name, node in status.nodes.items() if node.up and is_overdue(node.last_heartbeat)}
+    unresponsive = {
+        name for name, node in status.nodes.items() if node.up and is_overdue(node.last_heartbeat)
+    }
     if not unresponsive or len(unresponsive) == sum(node.up for node in status.nodes.values()):
         return workers
     return [
         dataclasses.replace(w, state="unresponsive", note=f"no heartbeat from {w.node}")
-        if w.node in unresponsive and is_overdue(w.last_heartbeat) and w.state in ("starting", "ready", "syncing")
+        if w.node in unresponsive
+        and is_overdue(w.last_heartbeat)
+        and w.state in ("starting", "ready", "syncing")
         else w
         for w in workers
     ]
@@ -249,7 +303,10 @@ def _in_ring_order(status: Status) -> list[Worker]:
 
 
 def _progress(status: Status, now: float | None) -> dict[str, Any]:
-    """Describe the progress of training. Both modes have the same fields, and an unknown value is None."""
+    """Describe the progress of training.
+
+    Both modes have the same fields, and an unknown value is None.
+    """
     known = _ring_progress(status, now) if status.mode == "ring" else _restart_progress(status, now)
     return dict.fromkeys(_PROGRESS_FIELDS) | known | {"metrics": metrics_of(status)}
 
@@ -265,20 +322,30 @@ def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
 
 
 def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
-    heartbeats = [w.heartbeat for w in status.members if w.heartbeat is not None and now is not None]
+    heartbeats = [
+        w.heartbeat for w in status.members if w.heartbeat is not None and now is not None
+    ]
     ahead = max(heartbeats, key=lambda p: (p.generation, p.committed), default=None)
-    committed = max(status.committed, ahead.committed if ahead else 0, status.finished.step if status.finished else 0)
+    committed = max(
+        status.committed,
+        ahead.committed if ahead else 0,
+        status.finished.step if status.finished else 0,
+    )
     terms = status.terms
     rate = (
-        max((p.rate for p in heartbeats), default=0.0) if status.state in ("running", "degraded", "stopping") else 0.0
+        max((p.rate for p in heartbeats), default=0.0)
+        if status.state in ("running", "degraded", "stopping")
+        else 0.0
     )
     snapshot_step = _in_memory(status)["step"]
-    left, per_step = max(status.steps - committed, 0), ahead.step_seconds if ahead else 0.0
+    left = max(status.steps - committed, 0)
+    per_step = ahead.step_seconds if ahead else 0.0
     loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
     return {
         "committed": committed,
         "steps": status.steps or None,
-        # Derive the epoch from the steps, because a worker reports epoch 0 until it has restored the state.
+        # Derive the epoch from the steps, because a worker reports epoch 0 until it has restored
+        # the state.
         "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else None,
         "epochs": terms.epochs if terms and status.steps else None,
         "samples": ahead.samples if ahead else None,
@@ -314,7 +381,9 @@ def _worker(worker: Worker, now: float | None, status: Status) -> dict[str, Any]
             **_fields(heartbeat, "phase step slots rss"),
             **{
                 k: finite_or_none(v)
-                for k, v in _fields(heartbeat, "in_phase rate step_seconds compute_seconds loss").items()
+                for k, v in _fields(
+                    heartbeat, "in_phase rate step_seconds compute_seconds loss"
+                ).items()
             },
             "silent": max(now - worker.last_heartbeat, 0.0)
             if now is not None and worker.last_heartbeat is not None

@@ -1,4 +1,6 @@
-"""Decides whether any process of a job is running, or whether the caller cannot know. All functions are pure.
+"""Decides whether any process of a job is running, or whether the caller cannot know.
+
+All functions are pure.
 
 Training continues without the broker, so missing heartbeats do not prove that a job has stopped.
 """
@@ -26,14 +28,18 @@ RUNNING = Liveness("running")
 ABSENT = Liveness("absent", "no process of the job is running")
 
 
-def liveness_without_heartbeats(status: Status, local: Mapping[str, bool], *, broker_reachable: bool) -> Liveness:
+def liveness_without_heartbeats(
+    status: Status, local: Mapping[str, bool], *, broker_reachable: bool
+) -> Liveness:
     """Return the liveness of a job from which no heartbeat or reply was received.
 
-    The job is `absent` only if each node has left according to the event log, or its launcher is known to have exited.
+    The job is `absent` only if each node has left according to the event log, or its launcher is
+    known to have exited.
 
     Args:
         status: The job's status according to the event log.
-        local: For each node that was launched from this state directory, whether its launcher is still running.
+        local: For each node that was launched from this state directory, whether its launcher is
+            still running.
         broker_reachable: Whether the caller is connected to the broker that the job's nodes use.
     """
     if status.spec is None or status.finished is not None:
@@ -43,11 +49,16 @@ def liveness_without_heartbeats(status: Status, local: Mapping[str, bool], *, br
     if not unaccounted:
         return ABSENT
     cause = "no node responds" if broker_reachable else "the broker is unreachable"
-    return Liveness("unknown", f"{cause}, and training may be continuing on {format_names(unaccounted, 4)}")
+    return Liveness(
+        "unknown", f"{cause}, and training may be continuing on {format_names(unaccounted, 4)}"
+    )
 
 
 def with_exited_launchers(status: Status, exited: Collection[str]) -> Status:
-    """Return the status with the nodes in `exited` marked as gone. A killed launcher cannot log that it has left."""
+    """Return the status with the nodes in `exited` marked as gone.
+
+    A killed launcher cannot log that it has left.
+    """
     gone = {
         name: dataclasses.replace(node, up=False, left="its launcher has exited", left_at=node.seen)
         for name, node in status.nodes.items()
@@ -64,4 +75,8 @@ def displayed_state(status: Status, liveness: Liveness) -> tuple[str, str] | Non
         return "unknown", liveness.reason
     if liveness.state == "absent":
         return None if status.interrupted else ("interrupted", liveness.reason)
-    return ("unknown", "a node responds, although the event log has no active node") if status.interrupted else None
+    return (
+        ("unknown", "a node responds, although the event log has no active node")
+        if status.interrupted
+        else None
+    )

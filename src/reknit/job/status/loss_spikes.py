@@ -14,7 +14,9 @@ def most_important(spikes: Sequence[LossSpike]) -> list[LossSpike]:
 
 def describe_spike(spike: LossSpike) -> str:
     """Return a clause that states when and how far the loss has risen."""
-    text = f"the loss spiked from {spike.normal_loss:.4g} to {spike.loss:.4g} around step {spike.step}"
+    text = (
+        f"the loss spiked from {spike.normal_loss:.4g} to {spike.loss:.4g} around step {spike.step}"
+    )
     return f"{text}, and has recovered" if spike.has_recovered else text
 
 
@@ -27,7 +29,7 @@ def advise_rollback(spike: LossSpike, job: str, command: str) -> str:
         )
     if not spike.has_checkpoint:
         return (
-            "a rollback is not possible, because no checkpoint from before the spike exists; to save more often, set "
-            "--checkpoint-every-steps or --checkpoint-every-seconds"
+            "a rollback is not possible, because no checkpoint from before the spike exists; to "
+            "save more often, set --checkpoint-every-steps or --checkpoint-every-seconds"
         )
     return f"the checkpoint of step {spike.good_step} is kept; to roll back, run `{command}`"

@@ -1,4 +1,7 @@
-"""Tracks the numerical faults of a run in restart mode, and summarizes them. All functions are pure."""
+"""Tracks the numerical faults of a run in restart mode, and summarizes them.
+
+All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,16 @@ class NumericalFaults:
         if isinstance(event, NumericalFaultReported):
             return self._after_report(event)
         step = event.request.rollback_to
-        latest = {kind: report for kind, report in self.latest.items() if _still_applies(report, step)}
+        latest = {
+            kind: report for kind, report in self.latest.items() if _still_applies(report, step)
+        }
         return dataclasses.replace(self, latest=latest)
 
     def _after_report(self, report: NumericalFaultReported) -> NumericalFaults:
-        """Return the findings after a report. If several ranks end an attempt, only the first report counts."""
+        """Return the findings after a report.
+
+        If several ranks end an attempt, only the first report counts.
+        """
         if self.ended_attempt is not None and report.generation <= self.ended_attempt:
             return self
         return NumericalFaults(
@@ -44,5 +52,7 @@ class NumericalFaults:
 
 def _still_applies(report: NumericalFaultReported, rollback_to: int | None) -> bool:
     """Return whether a report outlasts an operator's rollback or skip, either of which cancels a replay."""
-    is_undone = report.outcome == "ignored" and rollback_to is not None and rollback_to < report.fault.step
+    is_undone = (
+        report.outcome == "ignored" and rollback_to is not None and rollback_to < report.fault.step
+    )
     return not report.ends_attempt and not is_undone

@@ -44,10 +44,14 @@ def with_event(status: Status, event: Event) -> Status:
 
 
 def with_heartbeats(status: Status) -> Status:
-    """Update the reported progress from the latest heartbeats of the nodes. Lower ranks take precedence."""
+    """Update the reported progress from the latest heartbeats of the nodes.
+
+    Lower ranks take precedence.
+    """
     if status.mode == "ring" or not (reports := _current_reports(status)):
         return status
-    first, known = reports[0], status.reported
+    first = reports[0]
+    known = status.reported
     reported = NodeProgress(
         step=known.step if first.step is None else max(first.step, known.step or 0),
         step_seconds=first.step_seconds,
@@ -67,14 +71,23 @@ def _current_reports(status: Status) -> list[NodeProgress]:
         heartbeat = node.heartbeat if (node := status.nodes.get(member.node)) is not None else None
         if member.node in reports or heartbeat is None or heartbeat.progress is None:
             continue
-        if any((rank.worker, rank.incarnation) == (member.worker, member.incarnation) for rank in heartbeat.ranks):
+        if any(
+            (rank.worker, rank.incarnation) == (member.worker, member.incarnation)
+            for rank in heartbeat.ranks
+        ):
             reports[member.node] = heartbeat.progress
     return list(reports.values())
 
 
 def metrics_of(status: Status) -> dict[str, float | None]:
-    """Return the latest value of each metric, sorted by name. A value that is NaN or infinite is None."""
-    return {name: finite_or_none(logged.value) for name, logged in sorted(status.reported.metrics.items())}
+    """Return the latest value of each metric, sorted by name.
+
+    A value that is NaN or infinite is None.
+    """
+    return {
+        name: finite_or_none(logged.value)
+        for name, logged in sorted(status.reported.metrics.items())
+    }
 
 
 def format_metric(name: str, value: float | None) -> str:

@@ -1,7 +1,7 @@
 """Derives the status of a job from its events and heartbeats. All functions are pure.
 
-`apply_event` applies one event from the event log, and `apply_heartbeat` applies one heartbeat. The updates of nodes
-and alerts are in `reknit.job.status.nodes` and `reknit.job.status.alerts`.
+`apply_event` applies one event from the event log, and `apply_heartbeat` applies one heartbeat. The
+updates of nodes and alerts are in `reknit.job.status.nodes` and `reknit.job.status.alerts`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,14 @@ from reknit.job.run import history, lifecycle, sizes
 from . import progress
 from .alerts import alerts_of, with_alert, with_silence
 from .exit_status import describe_worker_exit, exited_cleanly, failure_line
-from .nodes import count_exit, mark_node_found, record_last_seen, with_dead_agent, with_health, with_node
+from .nodes import (
+    count_exit,
+    mark_node_found,
+    record_last_seen,
+    with_dead_agent,
+    with_health,
+    with_node,
+)
 from .status import (
     GONE,
     MAX_LOSS_POINTS,
@@ -94,7 +101,9 @@ WorkerEvent = (
 )
 
 
-def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0) -> Status:
+def apply_event(
+    status: Status, event: Event, now: float, wall: float = 0.0, seq: int = 0
+) -> Status:
     """Return the job status after applying one event from the event log.
 
     Args:
@@ -102,7 +111,8 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
         event: The event to apply.
         now: The monotonic time at which the event was received.
         wall: The Unix time at which the event was published.
-        seq: The event's stream sequence. If it is 0, stale events about a node's previous agent cannot be ignored.
+        seq: The event's stream sequence. If it is 0, stale events about a node's previous agent
+            cannot be ignored.
     """
     leases = state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
@@ -117,9 +127,14 @@ def apply_event(status: Status, event: Event, now: float, wall: float = 0.0, seq
 def _with_size_limits(status: Status, event: Event) -> Status:
     limits = sizes.limits_after(status.size_limits, event, status.run)
     if isinstance(event, WorldChanged) and event is status.world and event.mode == "restart":
-        limits = msgspec.structs.replace(limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at)
+        limits = msgspec.structs.replace(
+            limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at
+        )
         return frozen.replace(status, size_limits=limits, size_limit_reason=None)
-    if isinstance(event, SizeLimited) and (event.run, event.generation) == (status.run, limits.generation):
+    if isinstance(event, SizeLimited) and (event.run, event.generation) == (
+        status.run,
+        limits.generation,
+    ):
         return frozen.replace(status, size_limit_reason=event.reason)
     return status if limits is status.size_limits else frozen.replace(status, size_limits=limits)
 
@@ -135,10 +150,15 @@ def _with_history(status: Status, event: Event, now: float) -> Status:
 def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     status: Status, event: Event, now: float, wall: float, seq: int
 ) -> Status:
-    change, over = frozen.replace, status.finished is not None
+    change = frozen.replace
+    over = status.finished is not None
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
-            return _apply_restart_mode_event(status, event, now, wall) if event.run == status.run else status
+            return (
+                _apply_restart_mode_event(status, event, now, wall)
+                if event.run == status.run
+                else status
+            )
         case WorkerFailed(unattributed=True):
             return change(status, failure=event, restarted_in=0)
         case WorkerFailed() if event.rank >= 0:
@@ -179,16 +199,21 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return _apply_restore(status, event)
         case MilestoneReached(milestone="restore") if event.run == status.run:
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
-            return change(status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes)
+            return change(
+                status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes
+            )
         case LastStepReported() if event.run == status.run:
             return change(status, last_step_in=max(event.generation, status.last_step_in or 0))
         case LossSpikesChanged() if event.run == status.run:
             return change(status, loss_spikes=event.spikes)
         case RingRecovered():
             worlds = tuple(
-                change(w, recovered=event.seconds) if w.generation == event.generation else w for w in status.worlds
+                change(w, recovered=event.seconds) if w.generation == event.generation else w
+                for w in status.worlds
             )
-            return change(status, worlds=worlds, committed_in=max(event.generation, status.committed_in))
+            return change(
+                status, worlds=worlds, committed_in=max(event.generation, status.committed_in)
+            )
         case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
             return change(status, saving=_saving(status.saving, event, now))
         case Alert():
@@ -199,13 +224,18 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
 
 
 def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Status:
-    """Update the job status with one heartbeat. Heartbeats of unknown or replaced workers and servers are ignored."""
+    """Update the job status with one heartbeat.
+
+    Heartbeats of unknown or replaced workers and servers are ignored.
+    """
     return apply_heartbeats(status, ((heartbeat, now),))
 
 
 def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Status:
     """Update the job status with a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
-    nodes, workers, servers = dict(status.nodes), dict(status.workers), dict(status.servers)
+    nodes = dict(status.nodes)
+    workers = dict(status.workers)
+    servers = dict(status.servers)
     for heartbeat, now in _with_ranks(heartbeats):
         if isinstance(heartbeat, NodeHeartbeat):
             node = nodes.get(heartbeat.node) or Node(heartbeat.node)
@@ -214,7 +244,9 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
         if isinstance(heartbeat, ServerHeartbeat):
             server = servers.get(heartbeat.server)
             if server is not None and server.address == heartbeat.address:
-                servers[heartbeat.server] = frozen.replace(server, heartbeat=heartbeat, last_heartbeat=now)
+                servers[heartbeat.server] = frozen.replace(
+                    server, heartbeat=heartbeat, last_heartbeat=now
+                )
             continue
         worker = workers.get(heartbeat.worker)
         if worker is None or worker.incarnation != heartbeat.incarnation:
@@ -222,10 +254,14 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
         workers[heartbeat.worker] = frozen.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
         if (heartbeat.generation, heartbeat.committed) > status.ahead:
             status = _apply_progress(status, heartbeat, now)
-    return progress.with_heartbeats(frozen.replace(status, nodes=nodes, workers=workers, servers=servers))
+    return progress.with_heartbeats(
+        frozen.replace(status, nodes=nodes, workers=workers, servers=servers)
+    )
 
 
-def _with_ranks(heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Iterator[tuple[AnyHeartbeat, float]]:
+def _with_ranks(
+    heartbeats: Iterable[tuple[AnyHeartbeat, float]],
+) -> Iterator[tuple[AnyHeartbeat, float]]:
     """Yield each heartbeat, followed by the per-rank heartbeats that are embedded in it if it comes from a node."""
     for heartbeat, now in heartbeats:
         yield heartbeat, now
@@ -237,7 +273,11 @@ def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> S
     """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
     moved = now if heartbeat.committed > 0 else status.moved
     status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
-    if heartbeat.loss_finite and heartbeat.loss is not None and finite_or_none(heartbeat.loss) is not None:
+    if (
+        heartbeat.loss_finite
+        and heartbeat.loss is not None
+        and finite_or_none(heartbeat.loss) is not None
+    ):
         return frozen.replace(status, not_finite=-1, finite_at=heartbeat.committed)
     if not heartbeat.loss_finite and status.not_finite < 0:
         return frozen.replace(status, not_finite=max(heartbeat.committed - 1, 0))
@@ -257,7 +297,12 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         changed=now,
         nodes={
             name: Node(
-                name, node.host, labels=node.labels, capacity=node.capacity, seen=node.seen, arrival=node.arrival
+                name,
+                node.host,
+                labels=node.labels,
+                capacity=node.capacity,
+                seen=node.seen,
+                arrival=node.arrival,
             )
             for name, node in status.nodes.items()
             if node.up
@@ -271,14 +316,24 @@ def _resume_checked(status: Status, event: ResumeChecked) -> Status:
     if event.verdict == "differs" and status.resume_mismatch is None:
         status = frozen.replace(status, resume_mismatch=event)
     if event.test:
-        # The loops can find a difference after the repeated steps, which replaces the verdict of that test.
+        # The loops can find a difference after the repeated steps, which replaces the verdict of
+        # that test.
         others = (test for test in status.resume_tests if test.step != event.step)
         return frozen.replace(status, resume_tests=(*others, event))
-    return status if event.verdict in {"verified", "differs"} else frozen.replace(status, unverified_resume=event)
+    return (
+        status
+        if event.verdict in {"verified", "differs"}
+        else frozen.replace(status, unverified_resume=event)
+    )
 
 
-def _apply_server_event(status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float) -> Status:
-    """Record that a reduction server has joined or left. The address distinguishes processes that share a name."""
+def _apply_server_event(
+    status: Status, event: ReductionServerJoined | ReductionServerLeft, now: float
+) -> Status:
+    """Record that a reduction server has joined or left.
+
+    The address distinguishes processes that share a name.
+    """
     known = status.servers.get(event.server)
     if isinstance(event, ReductionServerJoined):
         server = Server(event.server, event.address, event.pid, since=now)
@@ -292,12 +347,18 @@ def _apply_server_event(status: Status, event: ReductionServerJoined | Reduction
 def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     """Update the job status after a worker has loaded a checkpoint, rolling back the step count and loss curve."""
     worker = status.workers.get(event.worker)
-    role = next((m.role for m in status.world.members if m.worker == event.worker), None) if status.world else None
+    role = (
+        next((m.role for m in status.world.members if m.worker == event.worker), None)
+        if status.world
+        else None
+    )
     workers = status.workers
     if worker is not None and role is not None and worker.state == "syncing":
         workers = {**workers, event.worker: frozen.replace(worker, state=role, current=True)}
     losses = tuple(point for point in status.losses if point[0] < event.step)
-    saving = frozen.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
+    saving = (
+        frozen.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
+    )
     return frozen.replace(
         status,
         committed=event.step,
@@ -326,7 +387,8 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
         return status
     if finite_or_none(event.loss) is None:
         if count < status.finite_at and status.not_finite < 0:
-            return frozen.replace(status, loss=event.loss)  # This record is stale: a later loss was finite.
+            # This record is stale: a later loss was finite.
+            return frozen.replace(status, loss=event.loss)
         first = event.last if status.not_finite < 0 else status.not_finite
         return frozen.replace(status, loss=event.loss, not_finite=first)
     losses = (*status.losses, (event.last, event.loss))
@@ -335,24 +397,35 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
 
 
 def _saving(
-    saving: CheckpointStatus, event: CheckpointRequested | CheckpointCommitted | CheckpointFailed, now: float
+    saving: CheckpointStatus,
+    event: CheckpointRequested | CheckpointCommitted | CheckpointFailed,
+    now: float,
 ) -> CheckpointStatus:
     match event:
         case CheckpointRequested():
             return frozen.replace(saving, requested=event.at_step > saving.step)
         case CheckpointCommitted():
-            return saving.after_commit(event.step, event.checkpoint, event.path, now, finite=event.finite)
+            return saving.after_commit(
+                event.step, event.checkpoint, event.path, now, finite=event.finite
+            )
         case CheckpointFailed() if event.checkpoint in (saving.checkpoint, saving.failed_id):
-            return saving  # Each writer reports its own failure, so this is a duplicate or arrived after the commit.
+            # Each writer reports its own failure, so this is a duplicate or arrived after the
+            # commit.
+            return saving
         case CheckpointFailed():
             return frozen.replace(
-                saving, requested=False, failed=event.reason, failed_id=event.checkpoint, failures=saving.failures + 1
+                saving,
+                requested=False,
+                failed=event.reason,
+                failed_id=event.checkpoint,
+                failures=saving.failures + 1,
             )
 
 
 def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Status:
     """Update the job status with an event about one worker, such as its start, failure or exit."""
-    name, incarnation = event.worker, event.incarnation
+    name = event.worker
+    incarnation = event.incarnation
     known = status.workers.get(name)
     if known is not None and incarnation < known.incarnation:
         return status
@@ -371,7 +444,10 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
         status = count_exit(status, known, event)
     if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and status.world is not None:
         members = status.world.members
-        role = next((m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)), worker.state)
+        role = next(
+            (m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)),
+            worker.state,
+        )
         worker = frozen.replace(worker, state=role)
     if isinstance(event, WorkerRegistered) and status.has_state_source:
         worker = frozen.replace(worker, state="syncing")
@@ -384,7 +460,9 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
         case WorkerStarted():
             return change(worker, node=event.node, pid=event.pid)
         case WorkerRegistered():
-            return change(worker, node=event.node, pid=event.pid, state="ready", note="", current=False)
+            return change(
+                worker, node=event.node, pid=event.pid, state="ready", note="", current=False
+            )
         case WorkerCaughtUp():
             note = f"caught up at step {event.step}" if worker.state == "syncing" else worker.note
             state = "ready" if worker.state == "syncing" else worker.state
@@ -393,7 +471,14 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
             return change(worker, state="refused", note=event.reason)
         case WorkerExited():
             state = "finished" if exited_cleanly(event) and worker.state != "lost" else "dead"
-            return change(worker, node=event.node, state=state, note=describe_worker_exit(event), exit=event, stuck="")
+            return change(
+                worker,
+                node=event.node,
+                state=state,
+                note=describe_worker_exit(event),
+                exit=event,
+                stuck="",
+            )
         case WorkerFailed():
             return change(worker, note=failure_line(event))
         case WorkerLeaving():
@@ -402,12 +487,18 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
             return change(worker, state="finished", note=f"finished after step {event.step}")
         case WorkerUnreachable():
             note = event.error if event.lost else f"connection to {event.address} was refused"
-            return worker if worker.state in GONE else change(worker, state="lost", note=note, current=False)
+            return (
+                worker
+                if worker.state in GONE
+                else change(worker, state="lost", note=note, current=False)
+            )
         case WorkerStuck():
             return change(worker, stuck="" if event.state.startswith(("R", "S")) else event.state)
 
 
-def _apply_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+def _apply_membership_change(
+    status: Status, world: WorldChanged, now: float, wall: float
+) -> Status:
     """Apply a membership change in ring mode, and update which workers are active, lost or syncing."""
     if world.run != status.run:
         status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
@@ -415,19 +506,27 @@ def _apply_membership_change(status: Status, world: WorldChanged, now: float, wa
         return status
     members = {m.worker for m in world.members}
     before = {m.worker: m.incarnation for m in status.world.members} if status.world else {}
-    workers, lost = dict(status.workers), dict(status.lost)
+    workers = dict(status.workers)
+    lost = dict(status.lost)
     for name in world.removed:
         worker = workers.get(name)
         if worker is not None and worker.incarnation > before.get(name, worker.incarnation):
-            lost[name] = world.reason  # The removed incarnation has already been replaced by a newer one.
+            # The removed incarnation has already been replaced by a newer one.
+            lost[name] = world.reason
         elif worker is not None and worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
             state = "dead" if worker.exit else "lost"
             workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
     _update_members(workers, world, now)
-    resumes = world.status == "running" and (status.world is None or status.world.status != "running")
+    resumes = world.status == "running" and (
+        status.world is None or status.world.status != "running"
+    )
     filled = 0 < status.wanted <= len(members)
-    lost = {} if filled or world.status == "finished" else {w: why for w, why in lost.items() if w not in members}
+    lost = (
+        {}
+        if filled or world.status == "finished"
+        else {w: why for w, why in lost.items() if w not in members}
+    )
     line = MembershipRecord(
         world.generation,
         world.status,
@@ -465,8 +564,11 @@ def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float)
             state = m.role if current or not any_current else "syncing"
         note = "" if state in (m.role, "syncing") else w.note
         workers[m.worker] = w
-        if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):  # A copy is slow.
-            workers[m.worker] = frozen.replace(w, node=m.node, pid=m.pid, state=state, current=current, note=note)
+        # A copy is slow.
+        if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):
+            workers[m.worker] = frozen.replace(
+                w, node=m.node, pid=m.pid, state=state, current=current, note=note
+            )
 
 
 def _member(worker: Worker | None, member: Member, now: float) -> Worker:
@@ -480,13 +582,17 @@ def _update_joining_workers(status: Status) -> Status:
     members = {m.worker for m in status.world.members} if status.world else set()
     before, after = ("ready", "syncing") if status.has_state_source else ("syncing", "ready")
     workers = {
-        name: frozen.replace(w, state=after) if name not in members and w.state == before and not w.current else w
+        name: frozen.replace(w, state=after)
+        if name not in members and w.state == before and not w.current
+        else w
         for name, w in status.workers.items()
     }
     return frozen.replace(status, workers=workers)
 
 
-def _apply_restart_mode_event(status: Status, event: NodeReady | WorldChanged, now: float, wall: float) -> Status:
+def _apply_restart_mode_event(
+    status: Status, event: NodeReady | WorldChanged, now: float, wall: float
+) -> Status:
     """Update the job status with an event that is specific to restart mode, such as a restart of all ranks."""
     match event:
         case NodeReady():
@@ -508,19 +614,34 @@ def _with_processes(status: Status, members: Iterable[Member], now: float) -> St
     return status
 
 
-def _apply_restart_membership_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+def _apply_restart_membership_change(
+    status: Status, world: WorldChanged, now: float, wall: float
+) -> Status:
     if status.world is not None and world.generation <= status.world.generation:
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}
-    lost = {(w.worker, w.incarnation): world.reason for w in status.workers.values() if w.node in lost_nodes}
+    lost = {
+        (w.worker, w.incarnation): world.reason
+        for w in status.workers.values()
+        if w.node in lost_nodes
+    }
     status = _with_state(status, lost, "lost")
     if world.status == "running":
-        idle = {(w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"}
+        idle = {
+            (w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"
+        }
         ranks = {(member.worker, member.incarnation): "" for member in world.members}
         status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
     names = tuple(member.worker for member in world.members)
     line = MembershipRecord(
-        world.generation, world.status, names, world.reason, world.added, world.removed, wall, planned=world.planned
+        world.generation,
+        world.status,
+        names,
+        world.reason,
+        world.added,
+        world.removed,
+        wall,
+        planned=world.planned,
     )
     return frozen.replace(
         status,
@@ -532,7 +653,9 @@ def _apply_restart_membership_change(status: Status, world: WorldChanged, now: f
     )
 
 
-def _with_state(status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False) -> Status:
+def _with_state(
+    status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False
+) -> Status:
     """Set the displayed state of the running workers in `notes`, which maps each to an explanatory message.
 
     With `revive`, workers that were considered lost are also updated.

@@ -21,19 +21,29 @@ from .alerts import ALL, NAMES
 from .status import GONE, Status
 
 
-def drain(status: Status, target: str, reason: str = "", *, replace: bool = False) -> DrainRequested:
+def drain(
+    status: Status, target: str, reason: str = "", *, replace: bool = False
+) -> DrainRequested:
     """Return the event that gracefully removes a node or a worker from the job.
 
     With `replace`, the worker leaves only after a replacement has joined.
 
     Raises:
-        UsageError: If the target is unknown or is a worker that the job needs, or if `replace` is used with a node.
+        UsageError: If the target is unknown or is a worker that the job needs, or if `replace` is
+            used with a node.
     """
-    job, nodes = status.job, [node.node for node in status.nodes.values() if node.up]
-    present = [w for w in status.workers.values() if w.state not in GONE] if status.ringless else status.members
+    job = status.job
+    nodes = [node.node for node in status.nodes.values() if node.up]
+    present = (
+        [w for w in status.workers.values() if w.state not in GONE]
+        if status.ringless
+        else status.members
+    )
     known = sorted({*nodes, *(worker.worker for worker in present)})
     if target in status.servers and target not in known:
-        raise UsageError(f"{target} is a reduction server", hint="to drain it, send SIGTERM to its process")
+        raise UsageError(
+            f"{target} is a reduction server", hint="to drain it, send SIGTERM to its process"
+        )
     if target not in known:
         hint = did_you_mean(target, known, "available")
         raise UsageError(f"job {job!r} has no node or worker {target!r}", hint=hint)
@@ -41,18 +51,28 @@ def drain(status: Status, target: str, reason: str = "", *, replace: bool = Fals
         example = next((w.worker for w in status.members if w.node == target), "WORKER")
         raise UsageError(
             f"cannot replace {target}: it is a node, and --replace applies to one worker at a time",
-            hint=f"replace each worker separately, for example with `reknit drain {example} --replace`",
+            hint=(
+                f"replace each worker separately, for example with `reknit drain {example} "
+                "--replace`"
+            ),
         )
     others = any(w.worker != target and w.state != "leaving" for w in status.members)
     if target not in nodes and not replace and not others and not status.ringless:
         raise UsageError(
-            f"cannot drain {target}: it is the last worker of job {job}, and no other worker has the training state",
-            hint=f"stop the run after a final checkpoint with `reknit stop --job {job}`, or replace the worker with "
-            f"`reknit drain {target} --replace --job {job}`",
+            f"cannot drain {target}: it is the last worker of job {job}, and no other worker has "
+            "the training state",
+            hint=(
+                f"stop the run after a final checkpoint with `reknit stop --job {job}`, or "
+                f"replace the worker with `reknit drain {target} --replace --job {job}`"
+            ),
         )
     removes_rank = target not in nodes and not replace
-    if removes_rank and (cause := sizes.reason_against(status.size_limits, len(status.members) - 1)):
-        raise UsageError(f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`")
+    if removes_rank and (
+        cause := sizes.reason_against(status.size_limits, len(status.members) - 1)
+    ):
+        raise UsageError(
+            f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`"
+        )
     return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
 
 
@@ -60,16 +80,21 @@ def scale(status: Status, workers: int) -> JobScaled:
     """Return the event that sets the number of active workers.
 
     Raises:
-        UsageError: If `workers` is less than 1 or greater than the number of micro-batches per step.
+        UsageError: If `workers` is less than 1 or greater than the number of micro-batches per
+            step.
     """
     if workers < 1:
-        raise UsageError(f"cannot scale to {workers} workers", hint="to stop the run, use `reknit stop`")
+        raise UsageError(
+            f"cannot scale to {workers} workers", hint="to stop the run, use `reknit stop`"
+        )
     if status.slots and workers > status.slots:
         raise UsageError(
-            f"cannot scale job {status.job!r} to {workers} workers: a step has {status.slots} slots "
-            "(micro-batches), and each worker needs at least one",
-            hint=f"scale to at most {status.slots}; for more workers, start a run with more slots, or add standby "
-            "workers with --spares",
+            f"cannot scale job {status.job!r} to {workers} workers: a step has {status.slots} "
+            "slots (micro-batches), and each worker needs at least one",
+            hint=(
+                f"scale to at most {status.slots}; for more workers, start a run with more slots, "
+                "or add standby workers with --spares"
+            ),
         )
     return JobScaled(workers=workers)
 
@@ -78,10 +103,14 @@ def checkpoint(status: Status, reason: str) -> CheckpointRequested:
     """Return the event that requests an immediate checkpoint.
 
     Raises:
-        UsageError: If the run has no checkpoint directory, or its script has no state that reknit can save.
+        UsageError: If the run has no checkpoint directory, or its script has no state that reknit
+            can save.
     """
     if status.spec is None or not status.spec.checkpoint_dir:
-        raise UsageError(f"job {status.job!r} has no checkpoint directory", hint="start the run with --checkpoint-dir")
+        raise UsageError(
+            f"job {status.job!r} has no checkpoint directory",
+            hint="start the run with --checkpoint-dir",
+        )
     step = status.committed if status.mode == "ring" else status.reported.step
     if step is None:
         raise UsageError(
@@ -95,7 +124,8 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
     """Return the event that restarts the ranks, and makes them apply `request`.
 
     Raises:
-        UsageError: If the job is in ring mode or is stopping, or if its ranks could not apply the request.
+        UsageError: If the job is in ring mode or is stopping, or if its ranks could not apply the
+            request.
     """
     job = status.job
     if status.mode == "ring":
@@ -104,26 +134,36 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
             hint=f"run `reknit stop --job {job}`, and then repeat its `reknit run` command",
         )
     if status.stopping:
-        raise UsageError(f"job {job!r} is stopping", hint="when it has stopped, resume it with `reknit run`")
+        raise UsageError(
+            f"job {job!r} is stopping", hint="when it has stopped, resume it with `reknit run`"
+        )
     if request is None:
         return JobRestartRequested(run=status.run, reason="an operator ran `reknit restart`")
     flags = history.format_flags(request)
     if status.reported.step is None:
         raise UsageError(
             f"cannot apply {flags}: job {job!r} has not reported a step",
-            hint="the script must use reknit.State; if it is still starting, repeat this command later",
+            hint=(
+                "the script must use reknit.State; if it is still starting, repeat this command "
+                "later"
+            ),
         )
     if not status.history.pending:  # A pending rollback will change the step.
         history.skipped_after(request, status.history.skipped_steps, status.reported.step)
-    return JobRestartRequested(run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request)
+    return JobRestartRequested(
+        run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request
+    )
 
 
-def silence(alert: str, subject: str = "", *, seconds: float, now: float, reason: str = "") -> AlertSilenced:
+def silence(
+    alert: str, subject: str = "", *, seconds: float, now: float, reason: str = ""
+) -> AlertSilenced:
     """Return the event that suppresses the notifications of an alert.
 
     Args:
         alert: The name of the alert, or `all`.
-        subject: The worker, node or job to which the silence applies. An empty string matches all subjects.
+        subject: The worker, node or job to which the silence applies. An empty string matches all
+            subjects.
         seconds: The duration of the silence. 0 ends an existing silence.
         now: The current Unix time on the broker's clock.
         reason: An explanation, which is stored with the silence.
@@ -132,5 +172,9 @@ def silence(alert: str, subject: str = "", *, seconds: float, now: float, reason
         UsageError: If the alert name is unknown.
     """
     if alert not in (ALL, *NAMES):
-        raise UsageError(f"unknown alert {alert!r}", hint=did_you_mean(alert, (ALL, *NAMES), "alerts"))
-    return AlertSilenced(alert=alert, subject=subject, until=now + seconds, seconds=seconds, reason=reason)
+        raise UsageError(
+            f"unknown alert {alert!r}", hint=did_you_mean(alert, (ALL, *NAMES), "alerts")
+        )
+    return AlertSilenced(
+        alert=alert, subject=subject, until=now + seconds, seconds=seconds, reason=reason
+    )

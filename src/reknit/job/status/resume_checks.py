@@ -8,8 +8,8 @@ from reknit.events import ResumeChecked
 from .status import Status
 
 _NOT_TESTED = (
-    "resume not tested: a test needs a script in restart mode that runs enough steps in a loop of reknit.State "
-    "(--test-resume-at selects the step)"
+    "resume not tested: a test needs a script in restart mode that runs enough steps in a loop "
+    "of reknit.State (--test-resume-at selects the step)"
 )
 
 
@@ -23,20 +23,27 @@ def describe_check(check: ResumeChecked, *, detail: bool = True) -> str:
 
 
 def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> list[str]:
-    """Describe the run's first resume that differed and the result of `--test-resume`. Most runs have neither.
+    """Describe the run's first resume that differed and the result of `--test-resume`.
+
+    Most runs have neither.
 
     Args:
         status: The status of the job.
         ended: Whether the run has ended, so that a test without a verdict will not get one.
         detail: Whether to include what differs.
     """
-    checks = dict.fromkeys(check for check in (status.resume_mismatch, *status.resume_tests) if check is not None)
+    checks = dict.fromkeys(
+        check for check in (status.resume_mismatch, *status.resume_tests) if check is not None
+    )
     lines = [describe_check(check, detail=detail) for check in checks]
     if status.resume_tests and status.resume_mismatch is None:
         lines.append(_describe_untested(status.resume_tests))
-        if status.unverified_resume is not None:  # A passed test must not appear to cover this resume.
+        # A passed test must not appear to cover this resume.
+        if status.unverified_resume is not None:
             lines.append(describe_check(status.unverified_resume, detail=False))
-    is_requested = status.spec is not None and (status.spec.test_resume or status.spec.test_resume_at > 0)
+    is_requested = status.spec is not None and (
+        status.spec.test_resume or status.spec.test_resume_at > 0
+    )
     if ended and is_requested and not status.resume_tests:
         lines.append(_NOT_TESTED)
     return lines
@@ -44,7 +51,9 @@ def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> lis
 
 def decisive_test(status: Status) -> ResumeChecked | None:
     """Return the latest resume test that was not verified, or else the latest test."""
-    return max(status.resume_tests, key=lambda test: (test.verdict != "verified", test.step), default=None)
+    return max(
+        status.resume_tests, key=lambda test: (test.verdict != "verified", test.step), default=None
+    )
 
 
 def _describe_untested(tests: tuple[ResumeChecked, ...]) -> str:

@@ -5,7 +5,8 @@
         status = apply_event(status, r.event, now=0.0, wall=r.time)  # From status.reducer.
     report(status)  # From status.json_report.
 
-Unless stated otherwise, times are seconds on the receiver's monotonic clock. Wall-clock times are only for display.
+Unless stated otherwise, times are seconds on the receiver's monotonic clock. Wall-clock times are
+only for display.
 """
 
 from __future__ import annotations
@@ -62,14 +63,17 @@ class Worker:
     incarnation: int
     node: str = ""
     pid: int = 0
-    # One of `starting`, `ready` (registered, with nothing left to sync), `syncing` (receiving the training state),
-    # `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited) or `refused`.
+    # One of `starting`, `ready` (registered, with nothing left to sync), `syncing` (receiving the
+    # training state), `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited)
+    # or `refused`.
     state: str = "starting"
     note: str = ""  # A readable explanation of the state.
-    stuck: str = ""  # The kernel's process state while the process is stopped or blocked, otherwise empty.
+    # The kernel's process state while the process is stopped or blocked, otherwise empty.
+    stuck: str = ""
     current: bool = False  # Whether the worker has the current training state.
     heartbeat: WorkerHeartbeat | None = None
-    last_heartbeat: float | None = None  # Monotonic time of the latest heartbeat, or None if none was received.
+    # Monotonic time of the latest heartbeat, or None if none was received.
+    last_heartbeat: float | None = None
     since: float = 0.0  # Monotonic time at which this incarnation was first observed.
     exit: WorkerExited | None = None
 
@@ -86,21 +90,29 @@ class Node:
     last_heartbeat: float | None = None
     left: str = ""  # Why the node left. Empty while it is up.
     left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
-    lost: bool = False  # Whether the node was declared lost. Such a node can return without joining again.
-    liveness: str | None = None  # The address that accepts connections for as long as the node's agent exists.
+    # Whether the node was declared lost. Such a node can return without joining again.
+    lost: bool = False
+    # The address that accepts connections for as long as the node's agent exists.
+    liveness: str | None = None
     capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
     arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
     seen: float = 0.0  # Unix time of the node's latest event.
     join_count: int = 0  # Number of times that the node has joined this run.
     restarts: int = 0  # Number of unexpected worker exits on the node in this run.
     held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
-    """The node's latest quarantine event for each cause: frequent rejoining or repeated worker failures."""
-    unhealthy: NodeUnhealthy | None = None  # The result of the node's latest health check, if it has failed.
+    """The node's latest quarantine event for each cause: frequent rejoining or repeated worker
+    failures.
+    """
+    # The result of the node's latest health check, if it has failed.
+    unhealthy: NodeUnhealthy | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Server:
-    """The status of a reduction server. It is reset when a new process offers itself under the same name."""
+    """The status of a reduction server.
+
+    It is reset when a new process offers itself under the same name.
+    """
 
     server: str
     address: str
@@ -134,15 +146,19 @@ class CheckpointStatus:
     checkpoint: str = ""
     path: str = ""
     at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
-    requested: bool = False  # Whether a user has requested a checkpoint since the latest commit or failure.
+    # Whether a user has requested a checkpoint since the latest commit or failure.
+    requested: bool = False
     failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
     failed_id: str = ""  # ID of the latest failed checkpoint.
     failures: int = 0  # Number of failed checkpoints since the latest commit.
-    restored: int = -1  # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
+    # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
+    restored: int = -1
     finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
-    # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if there is one.
+    # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if
+    # there is one.
     last_good: tuple[int, str] | None = None
-    # Restart mode: the step at which the ranks have started since that checkpoint, and the monotonic time.
+    # Restart mode: the step at which the ranks have started since that checkpoint, and the
+    # monotonic time.
     started: tuple[int, float] | None = None
 
     def after_commit(
@@ -150,7 +166,9 @@ class CheckpointStatus:
     ) -> CheckpointStatus:
         """Return the status after a further checkpoint has been committed."""
         last_good = (self.step, self.path) if self.finite and self.step >= 0 else self.last_good
-        return CheckpointStatus(step, checkpoint, path, at, finite=finite, last_good=None if finite else last_good)
+        return CheckpointStatus(
+            step, checkpoint, path, at, finite=finite, last_good=None if finite else last_good
+        )
 
     @property
     def non_finite_warning(self) -> str:
@@ -172,16 +190,24 @@ class Status:
     run: str = ""
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
-    is_abridged: bool = False  # Whether old ledger records were omitted, so that sums over them are unknown.
-    failure: WorkerFailed | None = None  # Restart mode: the root cause of the latest failed attempt.
-    restarted_in: int = 0  # Restart mode: the first generation that started ranks after `failure`, or 0.
-    last_step_in: int | None = None  # Restart mode: the latest generation in which a rank has reported its last step.
+    # Whether old ledger records were omitted, so that sums over them are unknown.
+    is_abridged: bool = False
+    # Restart mode: the root cause of the latest failed attempt.
+    failure: WorkerFailed | None = None
+    # Restart mode: the first generation that started ranks after `failure`, or 0.
+    restarted_in: int = 0
+    # Restart mode: the latest generation in which a rank has reported its last step.
+    last_step_in: int | None = None
     history: History = dataclasses.field(default_factory=History)
-    resume_mismatch: ResumeChecked | None = None  # The first resume that differed. It affects all later steps.
-    resume_tests: tuple[ResumeChecked, ...] = ()  # The verdicts of `--test-resume` and `--test-resume-at`.
-    unverified_resume: ResumeChecked | None = None  # The latest other resume that was neither verified nor different.
+    # The first resume that differed. It affects all later steps.
+    resume_mismatch: ResumeChecked | None = None
+    # The verdicts of `--test-resume` and `--test-resume-at`.
+    resume_tests: tuple[ResumeChecked, ...] = ()
+    # The latest other resume that was neither verified nor different.
+    unverified_resume: ResumeChecked | None = None
     size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
-    size_limit_reason: str | None = None  # Why the running attempt is smaller than its nodes would allow.
+    # Why the running attempt is smaller than its nodes would allow.
+    size_limit_reason: str | None = None
     numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
     terms: Terms | None = None
     world: WorldChanged | None = None
@@ -194,17 +220,20 @@ class Status:
     reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
     hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
     wanted: int = 0
-    deferred_growth: GrowthDeferred | None = None  # Restart mode: the latest reason for which nodes had to wait.
+    # Restart mode: the latest reason for which nodes had to wait.
+    deferred_growth: GrowthDeferred | None = None
     plan: ShardsPlanned | None = None
     leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
     committed: int = 0  # Number of committed steps, which is also the index of the next step.
     committed_in: int = 0  # Generation in which the latest step was committed.
     ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
-    moved: float | None = None  # Monotonic time at which a committed step was last observed, or None.
+    # Monotonic time at which a committed step was last observed, or None.
+    moved: float | None = None
     loss: float | None = None
     # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
     reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
-    loss_spikes: tuple[LossSpike, ...] = ()  # Restart mode: the spikes for which a checkpoint is retained.
+    # Restart mode: the spikes for which a checkpoint is retained.
+    loss_spikes: tuple[LossSpike, ...] = ()
     losses: tuple[tuple[int, float], ...] = ()
     # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -235,8 +264,14 @@ class Status:
     @property
     def has_state_source(self) -> bool:
         """Whether training is running and some worker can send the training state to joining workers."""
-        running = self.world is not None and self.world.status == "running" and self.finished is None
-        return running and self.mode == "ring" and any(w.current and w.state not in GONE for w in self.members)
+        running = (
+            self.world is not None and self.world.status == "running" and self.finished is None
+        )
+        return (
+            running
+            and self.mode == "ring"
+            and any(w.current and w.state not in GONE for w in self.members)
+        )
 
     @property
     def slots(self) -> int:
@@ -257,7 +292,10 @@ class Status:
 
     @property
     def interrupted(self) -> bool:
-        """Whether all nodes left or were lost before the run finished. The run resumes when a node rejoins."""
+        """Whether all nodes left or were lost before the run finished.
+
+        The run resumes when a node rejoins.
+        """
         nodes_up = [node.up for node in self.nodes.values()]
         return lifecycle.is_interrupted(self.run, nodes_up, over=self.finished is not None)
 
@@ -270,7 +308,8 @@ class Status:
     def state(self) -> str:
         """The job's state, or the run's outcome once it has finished.
 
-        The states are `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping` and `finishing`.
+        The states are `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping` and
+        `finishing`.
         """
         if self.finished is not None:
             return self.finished.outcome
@@ -288,17 +327,26 @@ class Status:
     def degraded_reason(self) -> str:
         """The missing workers, delayed restores and alerts that make a running job `degraded`, or an empty string."""
         missing = sorted(self.lost)
-        problems = [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"] if missing else []
+        problems = (
+            [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"]
+            if missing
+            else []
+        )
         problems += [
-            f"{worker.worker} is waiting to restore a checkpoint (last error: {worker.heartbeat.store_error})"
+            f"{worker.worker} is waiting to restore a checkpoint (last error: "
+            f"{worker.heartbeat.store_error})"
             for worker in self.workers.values()
-            if worker.heartbeat is not None and worker.heartbeat.store_error and worker.state not in GONE
+            if worker.heartbeat is not None
+            and worker.heartbeat.store_error
+            and worker.state not in GONE
         ]
         problems += [
             alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
             for alert in sort_by_severity(self.alerts)
             # The job is running again, so an `insufficient-workers` alert is about to be cleared.
-            if alert.severity != "info" and alert.subject not in self.lost and alert.alert != "insufficient-workers"
+            if alert.severity != "info"
+            and alert.subject not in self.lost
+            and alert.alert != "insufficient-workers"
         ]
         return ", ".join(problems)
 

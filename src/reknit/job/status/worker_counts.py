@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from reknit._utils.formatting import format_count
 from reknit.events import Member
 
-ADD_WORKERS_HINT = "start workers on running nodes with `reknit scale N`, or start another node with `reknit run`"
+ADD_WORKERS_HINT = (
+    "start workers on running nodes with `reknit scale N`, or start another node with `reknit run`"
+)
 """The suggestion that is shown when a job is waiting for workers."""
 
 
@@ -25,4 +27,6 @@ def describe_group_size(members: Sequence[Member], slots: int) -> str:
 
 def format_worker_counts(active: int, spares: int = 0) -> str:
     """Format the numbers of active and spare workers, such as `2 workers and 1 spare`."""
-    return format_count(active, "worker") + (f" and {format_count(spares, 'spare')}" if spares else "")
+    return format_count(active, "worker") + (
+        f" and {format_count(spares, 'spare')}" if spares else ""
+    )

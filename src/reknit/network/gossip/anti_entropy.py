@@ -14,7 +14,8 @@ from .members import BUCKETS, MemberUpdate
 from .messages import Ping, Sync
 from .outbox import Outbox
 
-MAX_BATCHES: Final = 64  # Maximum number of packets in reply to one comparison, which a socket buffer can hold.
+# Maximum number of packets in reply to one comparison, which a socket buffer can hold.
+MAX_BATCHES: Final = 64
 
 
 def differing_buckets(own: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
@@ -38,7 +39,9 @@ def split_into_batches(
     for update in (*everything[start:], *everything[:start]):
         if size + update.size > budget:
             yield tuple(batch)
-            batch, size, sent = [], 0, sent + 1
+            batch = []
+            size = 0
+            sent = sent + 1
             if sent == MAX_BATCHES:
                 return
         batch.append(update)
@@ -69,9 +72,11 @@ class AntiEntropy:
     def compare(self, name: str, digest: int, now: float) -> None:
         """Start synchronizing member lists with a peer if the hash of its list differs from the local one.
 
-        Nothing is sent while recent updates, which may still be spreading, could explain the difference.
+        Nothing is sent while recent updates, which may still be spreading, could explain the
+        difference.
         """
-        handler, min_interval = self._handler, self._outbox.preset.sync
+        handler = self._handler
+        min_interval = self._outbox.preset.sync
         if digest == self._view.digest:
             handler.settled = True
         elif now - self._synced >= min_interval and (

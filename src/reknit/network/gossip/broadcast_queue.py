@@ -8,14 +8,17 @@ from .members import MemberUpdate
 
 
 class BroadcastQueue:
-    """A queue of membership updates to gossip. It holds one update per node and sends each a limited number of times.
+    """A queue of membership updates to gossip.
+
+    It holds one update per node and sends each a limited number of times.
 
     Updates with the fewest transmissions are sent first, and among those the latest.
     """
 
     def __init__(self, multiple: int) -> None:
         self._multiple = multiple
-        # Indexed by transmit count. Each level maps a member's name to its update and size, with the latest last.
+        # Indexed by transmit count. Each level maps a member's name to its update and size, with
+        # the latest last.
         self._levels: list[dict[str, tuple[MemberUpdate, int]]] = [{}]
         self._level: dict[str, int] = {}
 
@@ -39,10 +42,13 @@ class BroadcastQueue:
         if level is not None:
             del self._levels[level][name]
 
-    def take(self, budget: int, size: int, first: MemberUpdate | None = None) -> tuple[MemberUpdate, ...]:
+    def take(
+        self, budget: int, size: int, first: MemberUpdate | None = None
+    ) -> tuple[MemberUpdate, ...]:
         """Return queued membership updates for one packet, up to `budget` bytes, and count them as sent once more.
 
-        `first` takes priority and is not counted. The cluster size `size` determines the retransmit limit.
+        `first` takes priority and is not counted. The cluster size `size` determines the retransmit
+        limit.
         """
         taken: list[MemberUpdate] = []
         if first is not None and first.size <= budget:

@@ -7,8 +7,8 @@
    16  truncated HMAC-SHA256 of the preceding bytes, keyed with the job's secret
    16  only during a key rotation: the same with the second secret; the magic number then differs
 
-The receiver drops datagrams that fail authentication. It detects replays with a sliding window over the counters of
-each sender.
+The receiver drops datagrams that fail authentication. It detects replays with a sliding window over
+the counters of each sender.
 """
 
 from __future__ import annotations
@@ -29,25 +29,31 @@ _TWO_TAGS: Final = b"RKGR"
 _HEAD: Final = struct.Struct(">4s16sQ")
 _TAG: Final = 16
 OVERHEAD: Final = _HEAD.size + _TAG  # Bytes added by the header and the authentication tag.
-REPLAY_WINDOW: Final = 1024  # Size of the replay window, which limits how far datagrams can be reordered.
-SENDERS: Final = 16384  # Maximum number of replay windows. The least recently used window is dropped first.
+# Size of the replay window, which limits how far datagrams can be reordered.
+REPLAY_WINDOW: Final = 1024
+# Maximum number of replay windows. The least recently used window is dropped first.
+SENDERS: Final = 16384
 
 
 class ReplayFilter:
     """Detects replayed datagrams with one sliding window per sender."""
 
     def __init__(self) -> None:
-        self._windows: dict[bytes, tuple[int, int]] = {}  # Highest counter and bitmap of seen counters, by sender.
+        # Highest counter and bitmap of seen counters, by sender.
+        self._windows: dict[bytes, tuple[int, int]] = {}
 
     def accept(self, sender: bytes, counter: int) -> bool:
         """Record a datagram's sequence number, and return False if the datagram is a replay or too old to check."""
         highest, bits = self._windows.pop(sender, (-1, 0))
         ahead = counter - highest
         if ahead > 0:
-            bits = ((bits << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1) if ahead < REPLAY_WINDOW else 1
+            bits = (
+                ((bits << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1) if ahead < REPLAY_WINDOW else 1
+            )
             self._windows[sender] = counter, bits
         else:
-            bit = 1 << min(-ahead, REPLAY_WINDOW)  # Limit the shift, or a very old counter would create a huge integer.
+            # Limit the shift, or a very old counter would create a huge integer.
+            bit = 1 << min(-ahead, REPLAY_WINDOW)
             self._windows[sender] = highest, bits | bit if -ahead < REPLAY_WINDOW else bits
             if -ahead >= REPLAY_WINDOW or bits & bit:
                 return False
@@ -74,7 +80,9 @@ class PacketCodec:
 
         During a key rotation, pass both secrets to accept either.
         """
-        self._keys = [hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets]
+        self._keys = [
+            hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets
+        ]
 
     def close(self, packet: Packet) -> bytes:
         """Encode a packet as an authenticated datagram."""
@@ -82,7 +90,10 @@ class PacketCodec:
         body = _HEAD.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
         self._counter += 1
         if len(body) + _TAG > MAX_DATAGRAM:
-            raise WireError(f"gossip packet of {len(body) + _TAG} bytes exceeds the limit of {MAX_DATAGRAM} bytes")
+            raise WireError(
+                f"gossip packet of {len(body) + _TAG} bytes exceeds the limit of {MAX_DATAGRAM} "
+                "bytes"
+            )
         return body + b"".join(self._tags(body))
 
     def open(self, data: bytes) -> Packet:
@@ -96,8 +107,12 @@ class PacketCodec:
             raise InvalidDatagramError("not a gossip datagram of this protocol version")
         body = data[: -_TAG - more]
         given = (data[len(body) : len(body) + _TAG], data[-_TAG:])
-        if not any(hmac.compare_digest(ours, theirs) for ours in self._tags(body) for theirs in given):
-            raise InvalidDatagramError("gossip authentication failed: wrong secret or modified datagram")
+        if not any(
+            hmac.compare_digest(ours, theirs) for ours in self._tags(body) for theirs in given
+        ):
+            raise InvalidDatagramError(
+                "gossip authentication failed: wrong secret or modified datagram"
+            )
         _, sender, counter = _HEAD.unpack_from(body)
         if not self._replay.accept(sender, counter):
             raise InvalidDatagramError("replayed gossip datagram")

@@ -1,4 +1,7 @@
-"""The identity of the local node and the parameters of the gossip protocol. Durations are in seconds."""
+"""The identity of the local node and the parameters of the gossip protocol.
+
+Durations are in seconds.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ class LocalNode:
     """The name, start time and address that identify the local node in the gossip protocol."""
 
     name: str  # The node's name, which is unique in the job.
-    epoch: int  # Start time of this process in milliseconds since 1970, which orders processes with the same name.
+    # Start time of this process in milliseconds since 1970, which orders processes with the same
+    # name.
+    epoch: int
     address: Address  # The advertised address at which other nodes reach this node.
 
 
@@ -26,7 +31,8 @@ class Preset:
     low: int = 2  # L, the number of observer reports that make a node unstable.
     interval: float = 0.5  # Interval between an observer's pings of a subject.
     silence: float = 1.5  # Time without an acknowledgment after which a subject is reported.
-    isolated: float = 0.6  # Fraction of unresponsive subjects above which the local node considers itself isolated.
+    # Fraction of unresponsive subjects above which the local node considers itself isolated.
+    isolated: float = 0.6
     probe: float = 0.5  # SWIM's probe interval, before scaling by the local health multiplier.
     timeout: float = 0.2  # Timeout of a direct probe, after which indirect probes are sent.
     indirect_probes: int = 3  # Number of members that are asked to probe indirectly.
@@ -34,10 +40,12 @@ class Preset:
     ack_grace: float = 2.0
     suspicion: float = 4.0  # Minimum suspicion timeout, as a multiple of log10(n) probe intervals.
     suspicion_max: float = 6.0  # Maximum suspicion timeout, as a multiple of the minimum.
-    gossip_interval: float = 0.1  # Interval between gossip rounds, which only carry membership updates.
+    # Interval between gossip rounds, which only carry membership updates.
+    gossip_interval: float = 0.1
     fanout: int = 3  # Number of recipients in each gossip round.
     retransmit: int = 6  # Number of transmissions of each update, as a multiple of log10(n + 1).
-    sync: float = 1.0  # Minimum interval between anti-entropy syncs. Digests are compared on every probe.
+    # Minimum interval between anti-entropy syncs. Digests are compared on every probe.
+    sync: float = 1.0
     reconnect: float = 5.0  # Interval between attempts to contact a dead member.
     tombstone: float = 60.0  # How long the update about a dead member is retained.
     health: int = 8  # Maximum local health multiplier.
@@ -45,8 +53,8 @@ class Preset:
     def for_size(self, size: int) -> Preset:
         """Return the gossip parameters adjusted for a cluster of `size` nodes.
 
-        Above 1,000 nodes, each node is monitored by 10 others, of which 7 must report it as unreachable and 3 as
-        unstable (Suresh et al., 2018).
+        Above 1,000 nodes, each node is monitored by 10 others, of which 7 must report it as
+        unreachable and 3 as unstable (Suresh et al., 2018).
         """
         if size <= LARGE or self.rings >= 10:
             return self

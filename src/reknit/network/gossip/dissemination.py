@@ -1,7 +1,8 @@
 """Applies the gossip updates that a node receives, and reports the resulting events to the node's agent.
 
-An update that is newer than the stored entry is applied and forwarded. If an update marks the local node as suspected
-of failure, the node announces that it is alive. A suspected node that does not do so before a timeout is declared dead.
+An update that is newer than the stored entry is applied and forwarded. If an update marks the local
+node as suspected of failure, the node announces that it is alive. A suspected node that does not do
+so before a timeout is declared dead.
 """
 
 from __future__ import annotations
@@ -16,7 +17,11 @@ from .lifeguard import Suspicion, suspect
 from .members import MemberUpdate, State, with_state
 from .outbox import Outbox
 
-_DESCRIPTIONS = {"gone": "is no longer a member", "joined": "joined", "refuted": "refuted a suspicion"}
+_DESCRIPTIONS = {
+    "gone": "is no longer a member",
+    "joined": "joined",
+    "refuted": "refuted a suspicion",
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,7 +41,8 @@ class GossipEvent:
     @property
     def words(self) -> str:
         """The log message that describes this gossip event; empty for events that are not logged."""
-        text, detail = _DESCRIPTIONS.get(self.what, ""), f" ({self.detail})" if self.detail else ""
+        text = _DESCRIPTIONS.get(self.what, "")
+        detail = f" ({self.detail})" if self.detail else ""
         return text and f"{self.name} {text}{detail}"
 
 
@@ -108,7 +114,9 @@ class UpdateHandler:
 
     def time_out(self, now: float) -> None:
         """Mark suspected nodes as dead if they have not proved to be alive before their timeout."""
-        for name in [name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline]:
+        for name in [
+            name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline
+        ]:
             if (known := self._view.get(name)) is not None:
                 self.apply(with_state(known, State.DEAD, self._me), now)
 
@@ -145,9 +153,12 @@ class UpdateHandler:
     def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
         own = self.own_update
         if update.epoch > own.epoch and update.address == own.address:
-            # The update is about an earlier process at this address, so the clock must have been set back.
+            # The update is about an earlier process at this address, so the clock must have been
+            # set back.
             self._outbox.me = dataclasses.replace(self._outbox.me, epoch=update.epoch + 1)
-            self.own_update = msgspec.structs.replace(own, epoch=self._outbox.me.epoch, incarnation=0)
+            self.own_update = msgspec.structs.replace(
+                own, epoch=self._outbox.me.epoch, incarnation=0
+            )
             self._view.put(self.own_update, now)
             self._broadcast(self.own_update, now)
         elif update.epoch > own.epoch:

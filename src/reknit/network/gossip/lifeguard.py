@@ -1,11 +1,11 @@
 """The Lifeguard extensions of SWIM (Dadgar, Phillips and Currey, 2018): local health and dynamic suspicion timeouts.
 
-If a node receives no replies to its direct or indirect pings, the node itself is probably slow. It then increases its
-ping interval, which gives the other nodes more time to reply.
+If a node receives no replies to its direct or indirect pings, the node itself is probably slow. It
+then increases its ping interval, which gives the other nodes more time to reply.
 
-A node that is suspected of failure is declared dead after a timeout. For n nodes, the minimum timeout is `suspicion *
-log10(n)` ping intervals. The timeout starts at `suspicion_max` times this minimum, and decreases logarithmically as
-other nodes confirm the suspicion.
+A node that is suspected of failure is declared dead after a timeout. For n nodes, the minimum
+timeout is `suspicion * log10(n)` ping intervals. The timeout starts at `suspicion_max` times this
+minimum, and decreases logarithmically as other nodes confirm the suspicion.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class Suspicion:
     maximum: float  # Timeout in seconds without any confirmation.
     needed: int  # Number of independent confirmations that reduce the timeout to the minimum.
     by: set[str]  # The nodes that suspect the member.
-    deadline: float = dataclasses.field(init=False)  # When the member is declared dead unless it refutes.
+    # When the member is declared dead unless it refutes.
+    deadline: float = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
         """Compute the time at which the suspected node will be declared dead."""
@@ -73,7 +74,10 @@ class Suspicion:
 
 
 def suspect(preset: Preset, size: int, by: str, now: float) -> Suspicion:
-    """Start the timer after which a suspected node is declared dead. The timeout grows with the cluster `size`."""
+    """Start the timer after which a suspected node is declared dead.
+
+    The timeout grows with the cluster `size`.
+    """
     minimum = preset.suspicion * max(1.0, math.log10(max(1, size))) * preset.probe
     needed = int(preset.suspicion) - 2
     if size - 2 < needed:

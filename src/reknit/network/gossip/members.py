@@ -1,12 +1,13 @@
 """Data structures that store the nodes of a gossip cluster and their liveness states.
 
-Each node has a version, the tuple (epoch, incarnation, state), which is compared lexicographically and never decreases.
-The epoch is the start time of the node's process. The incarnation is a counter that a node increments to announce that
-it is alive after being suspected of failure. Two lists are merged by keeping the higher version of each node, so
-merging is commutative and idempotent.
+Each node has a version, the tuple (epoch, incarnation, state), which is compared lexicographically
+and never decreases. The epoch is the start time of the node's process. The incarnation is a counter
+that a node increments to announce that it is alive after being suspected of failure. Two lists are
+merged by keeping the higher version of each node, so merging is commutative and idempotent.
 
-A `MemberList` consists of an immutable snapshot (`Roster`) and the updates received since. Equal snapshots are shared
-within a process, which saves memory and time in simulations of ten thousand nodes.
+A `MemberList` consists of an immutable snapshot (`Roster`) and the updates received since. Equal
+snapshots are shared within a process, which saves memory and time in simulations of ten thousand
+nodes.
 """
 
 from __future__ import annotations
@@ -23,11 +24,15 @@ import xxhash
 from reknit.config.address import Address
 
 BUCKETS: Final = 64  # Number of buckets of a member list, which anti-entropy compares by digest.
-MAX_DEAD_ADDRESSES = 4096  # Maximum number of dead members whose addresses are kept for reconnecting.
+# Maximum number of dead members whose addresses are kept for reconnecting.
+MAX_DEAD_ADDRESSES = 4096
 
 
 class State(enum.IntEnum):
-    """The liveness of a node in the gossip protocol. For the same incarnation, a higher value overrides a lower one."""
+    """The liveness of a node in the gossip protocol.
+
+    For the same incarnation, a higher value overrides a lower one.
+    """
 
     ALIVE = 0
     SUSPECT = 1
@@ -39,7 +44,9 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A gossip message that states whether one node is alive, suspected of failure, dead or has left."""
 
     name: str  # The member's name.
-    epoch: int  # Identifies the member's process. A later process with the same name or address has a higher epoch.
+    # Identifies the member's process. A later process with the same name or address has a higher
+    # epoch.
+    epoch: int
     incarnation: int  # Incremented each time the process refutes a suspicion.
     state: int  # A `State` value.
     host: str
@@ -53,7 +60,10 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """The sort key that decides which of two membership updates about a node is newer. The higher key wins."""
+        """The sort key that decides which of two membership updates about a node is newer.
+
+        The higher key wins.
+        """
         return self.epoch, self.incarnation, self.state
 
     @property
@@ -69,12 +79,14 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def digest(self) -> int:
         """Return a 64-bit hash of the node's identity, incarnation number and address; 0 if it is dead or has left.
 
-        Whether the node is suspected of failure is not hashed, because that is transient and should not trigger a
-        synchronization of member lists.
+        Whether the node is suspected of failure is not hashed, because that is transient and should
+        not trigger a synchronization of member lists.
         """
         if not self.present:
             return 0
-        return xxhash.xxh3_64_intdigest(f"{self.name}/{self.epoch}/{self.incarnation}/{self.host}/{self.port}".encode())
+        return xxhash.xxh3_64_intdigest(
+            f"{self.name}/{self.epoch}/{self.incarnation}/{self.host}/{self.port}".encode()
+        )
 
 
 def with_state(of: MemberUpdate, state: State, by: str) -> MemberUpdate:
@@ -88,7 +100,10 @@ def newer(update: MemberUpdate, than: MemberUpdate | None) -> bool:
 
 
 def _bucket_of(name: str) -> int:
-    """Return the hash bucket of a node's name. Nodes compare their member lists bucket by bucket."""
+    """Return the hash bucket of a node's name.
+
+    Nodes compare their member lists bucket by bucket.
+    """
     return xxhash.xxh3_64_intdigest(name.encode()) % BUCKETS
 
 
@@ -112,7 +127,11 @@ class Ring:
         """Yield all nodes on the hash ring except `name`, going forward (`step` 1) or backward (-1) from `place`."""
         at = self._at.get(name)
         if at is None:
-            at = bisect.bisect_right(self.places, place) - 1 if step > 0 else bisect.bisect_left(self.places, place)
+            at = (
+                bisect.bisect_right(self.places, place) - 1
+                if step > 0
+                else bisect.bisect_left(self.places, place)
+            )
         for i in range(1, len(self.names) + 1):
             other = self.names[(at + step * i) % len(self.names)]
             if other != name:
@@ -171,8 +190,10 @@ class MemberList:
         self._roster = roster if roster is not None else get_shared_roster({}, 0)
         self._changed: dict[str, MemberUpdate] = {}
         self._extra: list[str] = []  # Live members that are not in the roster.
-        self._tombstones: dict[str, float] = {}  # Tombstones: when each member died or left, in that order.
-        self._lost: dict[str, Address] = {}  # Addresses of dead members with expired tombstones, for reconnecting.
+        # Tombstones: when each member died or left, in that order.
+        self._tombstones: dict[str, float] = {}
+        # Addresses of dead members with expired tombstones, for reconnecting.
+        self._lost: dict[str, Address] = {}
         self._places: dict[Address, str] = {}
         self.digest = self._roster.digest  # A 64-bit hash of the live members.
         self.size = len(self._roster.names)  # Number of alive or suspect members.
@@ -189,7 +210,10 @@ class MemberList:
         return found is not None and found.present
 
     def put(self, update: MemberUpdate, now: float) -> bool:
-        """Store a membership update. Return False if it is stale or reports that an unknown node died or left."""
+        """Store a membership update.
+
+        Return False if it is stale or reports that an unknown node died or left.
+        """
         before = self.get(update.name)
         if not newer(update, before) or (before is None and not update.present):
             return False
@@ -247,7 +271,10 @@ class MemberList:
         return len(self._roster.names) + len(self._extra)
 
     def at(self, index: int) -> str:
-        """Return the name of the node at an index of the member list. Use `present` to check that it is still alive."""
+        """Return the name of the node at an index of the member list.
+
+        Use `present` to check that it is still alive.
+        """
         names = self._roster.names
         return names[index] if index < len(names) else self._extra[index - len(names)]
 
@@ -266,7 +293,9 @@ class MemberList:
             walk = self._roster.ring(number).walk(own, name, step)
             near = next((other for other in walk if self.present(other)), name)
             candidates = [other for other in (near, *self._extra) if other != name]
-            distances = {step * (_ring_position(number, other) - own) % 2**64: other for other in candidates}
+            distances = {
+                step * (_ring_position(number, other) - own) % 2**64: other for other in candidates
+            }
             if distances:
                 found[distances[min(distances)]] = None
         return tuple(found)
@@ -276,7 +305,9 @@ class MemberList:
         sums = list(self._roster.sums)
         for name, update in self._changed.items():
             before = self._roster.entries.get(name)
-            sums[_bucket_of(name)] ^= update.digest() ^ (before.digest() if before is not None else 0)
+            sums[_bucket_of(name)] ^= update.digest() ^ (
+                before.digest() if before is not None else 0
+            )
         return tuple(sums)
 
     def parts(self, which: frozenset[int]) -> Iterator[MemberUpdate]:
@@ -291,7 +322,8 @@ class MemberList:
     def forget(self, before: float) -> None:
         """Remove the entries of nodes that died or left by time `before`.
 
-        The addresses of dead nodes are kept, so that they can be contacted again after a network partition.
+        The addresses of dead nodes are kept, so that they can be contacted again after a network
+        partition.
         """
         while self._tombstones:
             name, at = next(iter(self._tombstones.items()))
@@ -311,7 +343,9 @@ class MemberList:
     def lost(self) -> tuple[MemberUpdate | Address, ...]:
         """Return the last membership update of each dead node or, if that has expired, the node's address."""
         tombstones = tuple(
-            r for n in self._tombstones if (r := self._changed.get(n)) is not None and r.state == State.DEAD
+            r
+            for n in self._tombstones
+            if (r := self._changed.get(n)) is not None and r.state == State.DEAD
         )
         return (*tombstones, *self._lost.values())
 
@@ -321,5 +355,9 @@ class MemberList:
             return
         if any(r.state == State.SUSPECT for r in self._changed.values()):
             return  # A roster is shared, so it must not contain local suspicions.
-        self._roster = get_shared_roster({n: r for n in self.names() if (r := self.get(n)) is not None}, self.digest)
-        self._changed, self._extra, self._places = {}, [], {}
+        self._roster = get_shared_roster(
+            {n: r for n in self.names() if (r := self.get(n)) is not None}, self.digest
+        )
+        self._changed = {}
+        self._extra = []
+        self._places = {}

@@ -20,7 +20,10 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """The reply to the `Ping` with the same `seq`. A node that probed indirectly also forwards it to the requester."""
+    """The reply to the `Ping` with the same `seq`.
+
+    A node that probed indirectly also forwards it to the requester.
+    """
 
     seq: int
     view: int = 0
@@ -45,7 +48,9 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Sync(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """A gossip message with checksums of the sender's member list. The receiver sends back the entries that differ.
+    """A gossip message with checksums of the sender's member list.
+
+    The receiver sends back the entries that differ.
 
     `answer` is True for the reply to a `Sync`, which does not trigger another `Sync`.
     """
@@ -62,14 +67,19 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     of: str  # The sender's name.
     epoch: int  # The epoch of the sender's process.
-    to: str  # The receiver's name, or empty if only its address is known. Other nodes ignore the packet.
+    # The receiver's name, or empty if only its address is known. Other nodes ignore the packet.
+    to: str
     parts: tuple[Message, ...] = ()
     updates: tuple[MemberUpdate, ...] = ()  # Piggybacked membership updates.
 
     @property
     def size(self) -> int:
         """An upper bound on the encoded size of the gossip packet in bytes, excluding authentication."""
-        return header_size(self.of, self.to) + sum(map(size_of, self.parts)) + sum(r.size for r in self.updates)
+        return (
+            header_size(self.of, self.to)
+            + sum(map(size_of, self.parts))
+            + sum(r.size for r in self.updates)
+        )
 
 
 def header_size(of: str, to: str) -> int:

@@ -1,12 +1,14 @@
 """Failure detection by observers, as in Rapid (Suresh et al., Stable and Consistent Membership at Scale, 2018).
 
-Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node therefore has K
-observers. An observer reports a node that has not replied for `Preset.silence` seconds, until a reply arrives.
+Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node
+therefore has K observers. An observer reports a node that has not replied for `Preset.silence`
+seconds, until a reply arrives.
 
-Two thresholds classify a node: it is *unreachable* if the number of reports reaches the high threshold, and *unstable*
-if it reaches only the low threshold. Membership changes are delayed while any node is unstable, so that simultaneous
-failures are handled together. An observer that is itself unreachable or unstable counts as a report. In small jobs,
-nodes have fewer than K observers, and the thresholds are reduced accordingly.
+Two thresholds classify a node: it is *unreachable* if the number of reports reaches the high
+threshold, and *unstable* if it reaches only the low threshold. Membership changes are delayed while
+any node is unstable, so that simultaneous failures are handled together. An observer that is itself
+unreachable or unstable counts as a report. In small jobs, nodes have fewer than K observers, and
+the thresholds are reduced accordingly.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from collections.abc import Collection, Iterable, Mapping
 from .config import Preset
 from .members import MemberList, MemberUpdate, Roster
 
-FEW = 4  # With fewer subjects than this, a node considers itself isolated only if no member at all responds.
+# With fewer subjects than this, a node considers itself isolated only if no member at all responds.
+FEW = 4
 
 
 class Observer:
@@ -28,9 +31,12 @@ class Observer:
         self._preset = preset
         self._last_ack: dict[str, float] = {}
         self._last_any_ack = -math.inf
-        self.silent: frozenset[str] = frozenset()  # The unresponsive subjects, as of the latest check.
+        # The unresponsive subjects, as of the latest check.
+        self.silent: frozenset[str] = frozenset()
         self.isolated = (
-            False  # Whether most subjects are unresponsive. The local node is then isolated and reports none.
+            # Whether most subjects are unresponsive. The local node is then isolated and reports
+            # none.
+            False
         )
 
     @property
@@ -56,9 +62,13 @@ class Observer:
         """Determine which monitored nodes have stopped responding to pings, and return whether the result changed."""
         before = self.silent, self.isolated
         silence = self._preset.silence
-        silent = frozenset(name for name, at in self._last_ack.items() if now - at >= silence - 1e-9)
+        silent = frozenset(
+            name for name, at in self._last_ack.items() if now - at >= silence - 1e-9
+        )
         majority = len(silent) > self._preset.isolated * len(self._last_ack)
-        self.isolated = majority and (len(self._last_ack) >= FEW or now - self._last_any_ack >= silence - 1e-9)
+        self.isolated = majority and (
+            len(self._last_ack) >= FEW or now - self._last_any_ack >= silence - 1e-9
+        )
         self.silent = frozenset() if self.isolated else silent
         return before != (self.silent, self.isolated)
 
@@ -72,12 +82,16 @@ class Observer:
 class Reachability:
     """The nodes that are unreachable or possibly unreachable, according to the nodes that monitor them."""
 
-    out: Mapping[str, tuple[str, ...]]  # The unreachable nodes, each with the observers that reported it.
+    # The unreachable nodes, each with the observers that reported it.
+    out: Mapping[str, tuple[str, ...]]
     unstable: frozenset[str]  # Nodes with at least L but fewer than H reports.
 
 
 def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]]:
-    """Return, for each node, the nodes that monitor it for failures. The result depends only on the names."""
+    """Return, for each node, the nodes that monitor it for failures.
+
+    The result depends only on the names.
+    """
     entries = {name: MemberUpdate(name, 0, 0, 0, "", 0) for name in names}
     view = MemberList(Roster(entries))
     preset = preset.for_size(len(entries))
@@ -92,12 +106,16 @@ def aggregate_reports(
 ) -> Reachability:
     """Decide which nodes are unreachable, given the unresponsive peers that each node lists in `reports`.
 
-    Nodes that are cut off themselves (`isolated`) do not vote, and the thresholds shrink accordingly. This matters when
-    many nodes fail together, because some healthy nodes then lose most of the peers that they monitor.
+    Nodes that are cut off themselves (`isolated`) do not vote, and the thresholds shrink
+    accordingly. This matters when many nodes fail together, because some healthy nodes then lose
+    most of the peers that they monitor.
     """
     preset = preset.for_size(len(watched_by))
     if isolated:
-        watched_by = {name: tuple(o for o in reporters if o not in isolated) for name, reporters in watched_by.items()}
+        watched_by = {
+            name: tuple(o for o in reporters if o not in isolated)
+            for name, reporters in watched_by.items()
+        }
     against: dict[str, set[str]] = {}
     for observer, subjects in reports.items():
         for subject in subjects:
@@ -111,7 +129,11 @@ def aggregate_reports(
         added = False
         for subject in suspected:
             for observer in watched_by[subject]:
-                if observer in unhealthy and observer not in against[subject] and observer not in reports:
+                if (
+                    observer in unhealthy
+                    and observer not in against[subject]
+                    and observer not in reports
+                ):
                     against[subject].add(observer)
                     added = True
         if not added:
@@ -121,7 +143,8 @@ def aggregate_reports(
 def _levels(
     against: Mapping[str, set[str]], watched_by: Mapping[str, tuple[str, ...]], preset: Preset
 ) -> tuple[set[str], set[str]]:
-    high, low = set(), set()
+    high = set()
+    low = set()
     for subject, reporters in against.items():
         number = max(1, len(watched_by[subject]))
         enough = max(1, math.ceil(preset.high * min(number, preset.rings) / preset.rings))

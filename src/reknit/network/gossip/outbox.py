@@ -18,7 +18,8 @@ MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authent
 class Outbox:
     """Builds and queues the outgoing gossip packets of the local node.
 
-    It also holds the node's identity, member list, parameters and RNG, which the other gossip components share.
+    It also holds the node's identity, member list, parameters and RNG, which the other gossip
+    components share.
     """
 
     def __init__(self, me: LocalNode, view: MemberList, preset: Preset, rng: random.Random) -> None:
@@ -46,14 +47,17 @@ class Outbox:
 
     def take(self) -> list[tuple[Address, Packet]]:
         """Return the gossip packets that are waiting to be sent, with their addresses, and clear the queue."""
-        packets, self._packets = self._packets, []
+        packets = self._packets
+        self._packets = []
         return packets
 
-    def send(self, name: str, parts: tuple[Message, ...], first: MemberUpdate | None = None) -> None:
+    def send(
+        self, name: str, parts: tuple[Message, ...], first: MemberUpdate | None = None
+    ) -> None:
         """Queue a gossip packet with these messages for the named node, if its address is known.
 
-        The packet includes the membership update `first`. By default, that is any update that claims the recipient has
-        failed or left, so that the recipient can refute it.
+        The packet includes the membership update `first`. By default, that is any update that
+        claims the recipient has failed or left, so that the recipient can refute it.
         """
         known = self.view.get(name)
         if known is not None:
@@ -64,19 +68,27 @@ class Outbox:
     def answer(self, name: str, source: Address, part: Message) -> None:
         """Queue a reply to a gossip packet.
 
-        If the sender is suspected of failure, the reply includes that suspicion, so that the sender can refute it.
+        If the sender is suspected of failure, the reply includes that suspicion, so that the sender
+        can refute it.
         """
         self.post(source, name, (part,), self.failure_update_for(name))
 
-    def post(self, address: Address, name: str, parts: tuple[Message, ...], first: MemberUpdate | None) -> None:
+    def post(
+        self, address: Address, name: str, parts: tuple[Message, ...], first: MemberUpdate | None
+    ) -> None:
         """Queue a gossip packet for an address, filling its free space with `first` and other membership updates."""
         updates: tuple[MemberUpdate, ...] = ()
         if first is not None or len(self.broadcasts):
-            updates = self.broadcasts.take(self.budget(name) - sum(map(size_of, parts)), self.view.size, first)
+            updates = self.broadcasts.take(
+                self.budget(name) - sum(map(size_of, parts)), self.view.size, first
+            )
         self._packets.append((address, Packet(self.me.name, self.me.epoch, name, parts, updates)))
 
     def post_updates(self, address: Address, name: str, updates: tuple[MemberUpdate, ...]) -> None:
-        """Queue a gossip packet that contains only these membership updates. The caller must ensure that they fit."""
+        """Queue a gossip packet that contains only these membership updates.
+
+        The caller must ensure that they fit.
+        """
         self._packets.append((address, Packet(self.me.name, self.me.epoch, name, (), updates)))
 
     def budget(self, name: str) -> int:

@@ -1,7 +1,8 @@
 """SWIM's failure detector, which pings the members in turn and falls back to indirect probes.
 
-Each round probes every member once, in a random order. The order uses a stride that is coprime to the number of
-members, which yields a permutation without storing one. A failed member is thus probed within two rounds.
+Each round probes every member once, in a random order. The order uses a stride that is coprime to
+the number of members, which yields a permutation without storing one. A failed member is thus
+probed within two rounds.
 """
 
 from __future__ import annotations
@@ -68,7 +69,9 @@ class ProbeOrder:
 class Prober:
     """Checks whether other nodes are alive by pinging them, first directly and then through other nodes."""
 
-    def __init__(self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first: float) -> None:
+    def __init__(
+        self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first: float
+    ) -> None:
         self._outbox = outbox
         self._view = outbox.view
         self._preset = outbox.preset
@@ -76,7 +79,8 @@ class Prober:
         self._sequence = sequence
         self._order = ProbeOrder(outbox.me.name, outbox.rng)
         self._probe: Probe | None = None
-        self._failed: dict[int, tuple[MemberUpdate, float]] = {}  # Target and grace deadline of each failed probe.
+        # Target and grace deadline of each failed probe.
+        self._failed: dict[int, tuple[MemberUpdate, float]] = {}
         self._next = first
 
     def step(self, now: float) -> None:
@@ -104,7 +108,10 @@ class Prober:
                 self._next = max(self._next, now + self._preset.probe)
 
     def acknowledged(self, ack: Ack) -> Probe | None:
-        """Handle a reply to a ping. Return the liveness check in progress if this is its first reply, else ``None``."""
+        """Handle a reply to a ping.
+
+        Return the liveness check in progress if this is its first reply, else ``None``.
+        """
         self._failed.pop(ack.seq, None)
         probe = self._probe
         if probe is None or ack.seq != probe.seq or probe.answered:
@@ -119,7 +126,10 @@ class Prober:
             self._probe.nacks += 1
 
     def unanswered(self, now: float) -> Iterator[MemberUpdate]:
-        """Yield each node that did not reply to a ping within the grace period. Each failure is yielded only once."""
+        """Yield each node that did not reply to a ping within the grace period.
+
+        Each failure is yielded only once.
+        """
         for seq in [seq for seq, (_, until) in self._failed.items() if now >= until]:
             of, _ = self._failed.pop(seq)
             yield of
@@ -134,7 +144,9 @@ class Prober:
     def due(self) -> list[float]:
         """Return the times at which the next ping is due and at which pending pings time out."""
         probe = self._probe
-        times = [self._next] if probe is None or probe.answered else [probe.ends_at, probe.indirect_at]
+        times = (
+            [self._next] if probe is None or probe.answered else [probe.ends_at, probe.indirect_at]
+        )
         times += [until for _, until in self._failed.values()]
         return times
 

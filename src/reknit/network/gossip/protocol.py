@@ -7,8 +7,9 @@
     gossip.transmit()                      # After either call: the packets to send, with their addresses.
     gossip.take_events()                   # After either call: the events for the agent.
 
-All times are seconds on the caller's monotonic clock. A late timer call is detected and does not count against other
-nodes. Invalid packets are ignored, because any holder of the secret can send arbitrary content.
+All times are seconds on the caller's monotonic clock. A late timer call is detected and does not
+count against other nodes. Invalid packets are ignored, because any holder of the secret can send
+arbitrary content.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ class Gossip:
         self._relays: dict[int, _Relay] = {}
         self.rtt: dict[str, float] = {}  # Smoothed round-trip time to each subject, in seconds.
         self._sequence = itertools.count(1)
-        self._round: tuple[int, float] = (0, now)  # Sequence number and time of the latest ping round.
+        # Sequence number and time of the latest ping round.
+        self._round: tuple[int, float] = (0, now)
         self._watched = -1
         self._events: list[GossipEvent] = []
         self._left = False
@@ -97,7 +99,12 @@ class Gossip:
         """Return the gossip fields of a `NodeHeartbeat`. Round-trip times are in milliseconds."""
         seen = self.observer
         rtt = {name: round(1e3 * elapsed, 3) for name, elapsed in self.rtt.items()}
-        return {"silent": tuple(sorted(seen.silent)), "isolated": seen.isolated, "view": self.view.digest, "rtt": rtt}
+        return {
+            "silent": tuple(sorted(seen.silent)),
+            "isolated": seen.isolated,
+            "view": self.view.digest,
+            "rtt": rtt,
+        }
 
     def due(self) -> float:
         """Return the time at which `on_timer` should be called next."""
@@ -111,7 +118,8 @@ class Gossip:
 
     def take_events(self) -> list[GossipEvent]:
         """Return the gossip events, such as nodes joining or failing, that occurred since the previous call."""
-        out, self._events = self._events, []
+        out = self._events
+        self._events = []
         return out
 
     def join(self, addresses: Iterable[Address]) -> None:
@@ -119,7 +127,10 @@ class Gossip:
         self._anti_entropy.join(addresses)
 
     def leave(self, now: float) -> None:
-        """Announce that this node is leaving. The caller should send the packets from `transmit` and then stop."""
+        """Announce that this node is leaving.
+
+        The caller should send the packets from `transmit` and then stop.
+        """
         self._handler.leave(now)
         self._left = True
         for name in self._outbox.random_members(4 * self._preset.fanout):
@@ -132,13 +143,16 @@ class Gossip:
             return
         known = self.view.get(packet.of)
         if known is not None and packet.epoch < known.epoch:
-            self._outbox.post(source, packet.of, (), known)  # Notify the sender that it has been superseded.
+            # Notify the sender that it has been superseded.
+            self._outbox.post(source, packet.of, (), known)
             return
         for update in packet.updates:
             self._handler.apply(update, now)
         for part in packet.parts:
             if isinstance(part, Ping):
-                self._outbox.answer(packet.of, source, Ack(part.seq, self.view.digest if part.view else 0))
+                self._outbox.answer(
+                    packet.of, source, Ack(part.seq, self.view.digest if part.view else 0)
+                )
                 if part.view:
                     self._anti_entropy.compare(packet.of, part.view, now)
             elif isinstance(part, Ack):
@@ -217,7 +231,9 @@ class Gossip:
             before = self.rtt.get(name)
             if before is not None or name in self.observer.subjects:
                 elapsed = now - at
-                self.rtt[name] = elapsed if before is None else before + _SMOOTH * (elapsed - before)
+                self.rtt[name] = (
+                    elapsed if before is None else before + _SMOOTH * (elapsed - before)
+                )
         probe = self._prober.acknowledged(ack)
         if probe is not None and ack.view and name == probe.of.name:
             self._anti_entropy.compare(name, ack.view, now)
@@ -231,7 +247,10 @@ class Gossip:
         self._relays[seq] = _Relay(requester, source, request.seq, now + self._preset.timeout)
         self._schedule(now + self._preset.timeout)
         self._outbox.post(
-            (request.host, request.port), request.name, (Ping(seq),), self._outbox.failure_update_for(request.name)
+            (request.host, request.port),
+            request.name,
+            (Ping(seq),),
+            self._outbox.failure_update_for(request.name),
         )
 
     def _emit(self, event: GossipEvent) -> None:
@@ -249,7 +268,12 @@ class Gossip:
         self._due = min(self._due, at)
 
     def _next(self, now: float) -> float:
-        times = [self._next_round, self._next_reconnect, self._next_housekeeping, self.observer.next_timeout(now)]
+        times = [
+            self._next_round,
+            self._next_reconnect,
+            self._next_housekeeping,
+            self.observer.next_timeout(now),
+        ]
         times += self._prober.due()
         times += self._handler.due()
         times += [relay.until for relay in self._relays.values()]

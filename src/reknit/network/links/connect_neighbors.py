@@ -1,7 +1,7 @@
 """Opens and closes a worker's connections to its two neighbors in the all-reduce ring.
 
-Each worker connects to the next worker in the ring and accepts a connection from the previous one. The connections are
-reopened after every membership change.
+Each worker connects to the next worker in the ring and accepts a connection from the previous one.
+The connections are reopened after every membership change.
 """
 
 from __future__ import annotations
@@ -26,9 +26,15 @@ from .tcp import POLL_INTERVAL, connect
 
 _RETRY_DELAY = 0.02
 CONNECT_TIMEOUT = 1.5
-"""Seconds to wait for a TCP connection. The kernel accepts it even if the peer is busy, and retransmits after 1 s."""
+"""Seconds to wait for a TCP connection.
+
+The kernel accepts it even if the peer is busy, and retransmits after 1 s.
+"""
 HELLO_TIMEOUT = 10.0
-"""Seconds to wait for the handshake. It takes longer than connecting, because the peer's process may be busy."""
+"""Seconds to wait for the handshake.
+
+It takes longer than connecting, because the peer's process may be busy.
+"""
 
 
 class MembershipChangedError(ReknitError):
@@ -36,12 +42,15 @@ class MembershipChangedError(ReknitError):
 
 
 class Neighbors:
-    """A worker's connections to the previous and the next worker in the ring. Both are None for a single worker.
+    """A worker's connections to the previous and the next worker in the ring.
+
+    Both are None for a single worker.
 
     Args:
         context: This worker's configuration.
         listener: This worker's listener, or None if the job cannot have other workers.
-        wait: Blocks for at most the given seconds, until a connection arrives or the membership changes.
+        wait: Blocks for at most the given seconds, until a connection arrives or the membership
+            changes.
         moved: Returns whether the membership has changed.
     """
 
@@ -60,7 +69,13 @@ class Neighbors:
         self._wait = wait
         self._moved = moved
 
-    def link(self, members: Sequence[Member], incarnation: int, generation: int, without: tuple[str, ...] = ()) -> None:
+    def link(
+        self,
+        members: Sequence[Member],
+        incarnation: int,
+        generation: int,
+        without: tuple[str, ...] = (),
+    ) -> None:
         """Close the current links, connect to the next worker, and accept the connection from the previous one.
 
         `without` names the failed workers of this generation, which `members` does not include.
@@ -71,7 +86,8 @@ class Neighbors:
         assert self._listener is not None
         context = self._context
         place = [m.worker for m in members].index(context.worker)
-        previous, following = members[place - 1], members[(place + 1) % len(members)]
+        previous = members[place - 1]
+        following = members[(place + 1) % len(members)]
         self._listener.forget_before(generation)
         me = name_in_ring(context.worker, without)
         greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
@@ -108,7 +124,10 @@ class Neighbors:
             self.following.bye(step)
 
     def abort(self, before: int | None = None) -> None:
-        """Abort the ring connections of membership generations before `before`, or all if it is None. Thread-safe."""
+        """Abort the ring connections of membership generations before `before`, or all if it is None.
+
+        Thread-safe.
+        """
         for link in (self.previous, self.following):
             if link is not None and (before is None or link.generation < before):
                 link.abort()
@@ -121,7 +140,8 @@ class Neighbors:
         self.previous = self.following = None
 
     def _send_failed(self) -> None:
-        # The ring thread may be blocked on the other link. Wake it without notifying that link's healthy peer.
+        # The ring thread may be blocked on the other link. Wake it without notifying that link's
+        # healthy peer.
         previous = self.previous
         if previous is not None:
             previous.interrupt()
@@ -139,11 +159,12 @@ def connect_next(
 ) -> Link:
     """Connect to the next worker and authenticate.
 
-    A refused connection is reported immediately, and an unresponsive peer after a timeout. The membership service
-    decides whether the peer has failed or is only unreachable.
+    A refused connection is reported immediately, and an unresponsive peer after a timeout. The
+    membership service decides whether the peer has failed or is only unreachable.
 
     Raises:
-        LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the other.
+        LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the
+            other.
         MembershipChangedError: The membership changed.
     """
 
@@ -165,7 +186,10 @@ def connect_next(
             if tls is not None:
                 sock = tls.connect(sock, _HandshakeSocket(sock, moved, deadline))
             taken = peer_authentication.initiate(
-                _HandshakeSocket(sock, moved, deadline), greeting, secret, offer if share_memory else _no_offer
+                _HandshakeSocket(sock, moved, deadline),
+                greeting,
+                secret,
+                offer if share_memory else _no_offer,
             )
         except Refused as error:
             sock.close()
@@ -176,7 +200,9 @@ def connect_next(
             # The peer is overloaded or has just died. If it has died, the next attempt is refused.
             sock.close()
             if time.monotonic() > deadline:
-                raise LinkBroken("next", f"the handshake timed out after {HELLO_TIMEOUT:g} s", unmade=True) from error
+                raise LinkBroken(
+                    "next", f"the handshake timed out after {HELLO_TIMEOUT:g} s", unmade=True
+                ) from error
             time.sleep(_RETRY_DELAY)
             continue
         except MembershipChangedError:
@@ -195,8 +221,8 @@ def _no_offer(_name: str) -> bytes:
 class _HandshakeSocket:
     """Wraps a socket during the handshake, so that receiving stops at a deadline or when the membership changes.
 
-    A short delay must not cause a reconnect. The peer may already have accepted this connection, and a second
-    connection would break the link that it has just established.
+    A short delay must not cause a reconnect. The peer may already have accepted this connection,
+    and a second connection would break the link that it has just established.
     """
 
     def __init__(self, sock: socket.socket, moved: Callable[[], bool], deadline: float) -> None:
@@ -205,7 +231,8 @@ class _HandshakeSocket:
         self._deadline = deadline
 
     def sendall(self, data: bytes) -> None:
-        # This does not block in practice, because a handshake message is much smaller than the socket buffer.
+        # This does not block in practice, because a handshake message is much smaller than the
+        # socket buffer.
         self._sock.setblocking(True)
         self._sock.sendall(data)
 
@@ -226,7 +253,8 @@ def accept_previous(
     worker: str,
     *,
     on_error: Callable[[], None],
-    wait: Callable[[float], None],  # Blocks until a connection arrives, the membership changes, or a timeout.
+    # Blocks until a connection arrives, the membership changes, or a timeout.
+    wait: Callable[[float], None],
     moved: Callable[[], bool],
 ) -> Link:
     """Wait for the previous worker's authenticated connection."""
@@ -234,5 +262,6 @@ def accept_previous(
         arrived = listener.take("ring", generation, worker)
         if arrived is not None:
             return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
-        wait(POLL_INTERVAL)  # The timeout covers a connection that arrives between the check and the wait.
+        # The timeout covers a connection that arrives between the check and the wait.
+        wait(POLL_INTERVAL)
     raise MembershipChangedError("the membership changed while waiting for the previous worker")

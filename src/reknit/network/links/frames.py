@@ -1,13 +1,15 @@
 """The wire format of a ring link: each frame is a fixed-size header and a payload.
 
-The header has 40 bytes, little endian: magic `RKN3`, kind u8, shared u8, 2 zero bytes, generation u32, piece u32,
-coverage u32, length u32, step i64, payload checksum u32, header checksum u32. `coverage` is the number of slots
-(micro-batches) that are summed in the payload. Only a final chunk that covers all slots of a step is applied. `shared`
-is 1 if the payload is in shared memory instead of following the header.
+The header has 40 bytes, little endian: magic `RKN3`, kind u8, shared u8, 2 zero bytes, generation
+u32, piece u32, coverage u32, length u32, step i64, payload checksum u32, header checksum u32.
+`coverage` is the number of slots (micro-batches) that are summed in the payload. Only a final chunk
+that covers all slots of a step is applied. `shared` is 1 if the payload is in shared memory instead
+of following the header.
 
-A checksum is the low 32 bits of xxh3-64. The header checksum covers all preceding fields, because a corrupted length
-could block the receiver forever. Payloads smaller than `CHECKED` bytes have their own checksum, so that control
-messages do not depend on TCP's weak checksum. Results of any size are verified by the rolling hash of the results.
+A checksum is the low 32 bits of xxh3-64. The header checksum covers all preceding fields, because a
+corrupted length could block the receiver forever. Payloads smaller than `CHECKED` bytes have their
+own checksum, so that control messages do not depend on TCP's weak checksum. Results of any size are
+verified by the rolling hash of the results.
 """
 
 from __future__ import annotations
@@ -26,9 +28,14 @@ _CHECK = struct.Struct("<I")
 CHECKED = 16 << 10
 MAX_PAYLOAD = 64 << 20
 PIECE = 256 << 10
-"""The chunk size in bytes. It amortizes system calls, and a chunk still stays in the CPU cache while it is summed."""
+"""The chunk size in bytes.
+
+It amortizes system calls, and a chunk still stays in the CPU cache while it is summed.
+"""
 LARGE_PIECE = 512 << 10
-"""The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all links busy."""
+"""The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all
+links busy.
+"""
 LARGE = 16 << 20
 
 
@@ -44,11 +51,18 @@ class Kind(enum.IntEnum):
     RESEND = 4
     """A chunk of the latest all-reduce result, resent to workers that did not receive it."""
     SHAPE = 6
-    """The layout of this step's flattened gradient buffers, sent if it differs from that of the previous step."""
+    """The layout of this step's flattened gradient buffers, sent if it differs from that of the
+    previous step.
+    """
     OPEN_BLOCK = 7
-    """A chunk of the sum of a block that the receiver continues. It precedes the `REDUCE` frame of that chunk."""
+    """A chunk of the sum of a block that the receiver continues.
+
+    It precedes the `REDUCE` frame of that chunk.
+    """
     BYE = 5
-    """The sender has finished the run and knows that all workers have the last result, or a server is draining."""
+    """The sender has finished the run and knows that all workers have the last result, or a server
+    is draining.
+    """
     ROUND = 8
     """The description of the chunks that a reduction server is to add."""
     ALIVE = 9
@@ -72,7 +86,15 @@ class Header(msgspec.Struct, frozen=True):
 
     def pack(self) -> bytes:
         """Encode the frame header as `HEADER.size` bytes."""
-        fields = (self.kind, self.shared, self.generation, self.piece, self.coverage, self.length, self.step)
+        fields = (
+            self.kind,
+            self.shared,
+            self.generation,
+            self.piece,
+            self.coverage,
+            self.length,
+            self.step,
+        )
         return seal(HEADER.pack(MAGIC, *fields, self.check, 0))
 
 
@@ -96,9 +118,12 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
     """Decode a header.
 
     Raises:
-        WireError: The header is corrupted, or has a wrong magic, an unknown kind or a length above `MAX_PAYLOAD`.
+        WireError: The header is corrupted, or has a wrong magic, an unknown kind or a length above
+            `MAX_PAYLOAD`.
     """
-    magic, kind, shared, generation, piece, coverage, length, step, of_payload, of_header = HEADER.unpack(data)
+    magic, kind, shared, generation, piece, coverage, length, step, of_payload, of_header = (
+        HEADER.unpack(data)
+    )
     if magic != MAGIC:
         raise WireError(f"ring frame with magic {bytes(magic)!r}, expected {MAGIC!r}")
     if of_header != check(memoryview(data)[: -_CHECK.size]):

@@ -1,11 +1,12 @@
 """A connection to a ring neighbor, with ordered non-blocking sends and receives that can be aborted.
 
-`Link.send` returns a sequence number (a ticket), and the caller must not modify the payload until `link.done >=
-ticket`. Any thread may call `Link.abort`, which shuts down the socket and thereby interrupts all blocked calls.
+`Link.send` returns a sequence number (a ticket), and the caller must not modify the payload until
+`link.done >= ticket`. Any thread may call `Link.abort`, which shuts down the socket and thereby
+interrupts all blocked calls.
 
-Between workers on the same host, large payloads are sent through shared memory, while headers and small payloads still
-use the socket. To avoid copies, the sender can compute a payload in place (`reserve`, `send_reserved`), and the
-receiver can read it in place (`payload`, `release`).
+Between workers on the same host, large payloads are sent through shared memory, while headers and
+small payloads still use the socket. To avoid copies, the sender can compute a payload in place
+(`reserve`, `send_reserved`), and the receiver can read it in place (`payload`, `release`).
 """
 
 from __future__ import annotations
@@ -31,11 +32,12 @@ from .mutual_tls import TlsSocket
 
 SOCKET_BUFFER = 4 << 20
 KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
-"""The idle seconds before the first TCP keepalive probe, the seconds between probes, and the number of probes.
+"""The idle seconds before the first TCP keepalive probe, the seconds between probes, and the number
+of probes.
 
-With these values, the receiver detects within 4 s that the network path is lost, even in one direction only. The sender
-has unacknowledged data and would retransmit for about 15 minutes. It has no timeout, because data also remains unsent
-while a healthy peer is computing and does not read.
+With these values, the receiver detects within 4 s that the network path is lost, even in one
+direction only. The sender has unacknowledged data and would retransmit for about 15 minutes. It has
+no timeout, because data also remains unsent while a healthy peer is computing and does not read.
 """
 
 
@@ -43,7 +45,13 @@ class LinkBroken(ReknitError):
     """The connection to a neighbor failed, or the neighbor violated the protocol."""
 
     def __init__(
-        self, side: str, reason: str, *, orderly: bool = False, unmade: bool = False, diverged: bool = False
+        self,
+        side: str,
+        reason: str,
+        *,
+        orderly: bool = False,
+        unmade: bool = False,
+        diverged: bool = False,
     ) -> None:
         super().__init__(f"link to the {side} worker: {reason}")
         self.side = side  # "previous" or "next"
@@ -56,8 +64,9 @@ class LinkBroken(ReknitError):
 class Link:
     """A connection to the previous or the next worker in the all-reduce ring.
 
-    A link lasts for one membership generation. A send is first attempted on the calling thread. If it would block, a
-    sender thread, which is started on demand, completes it. A slow peer therefore never blocks the caller.
+    A link lasts for one membership generation. A send is first attempted on the calling thread. If
+    it would block, a sender thread, which is started on demand, completes it. A slow peer therefore
+    never blocks the caller.
     """
 
     def __init__(
@@ -72,7 +81,8 @@ class Link:
     ) -> None:
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Setting a buffer size disables autotuning, and most systems cap it at 208 KiB, too little for high latency.
+        # Setting a buffer size disables autotuning, and most systems cap it at 208 KiB, too little
+        # for high latency.
         for option in () if tcp.has_high_latency(sock) else (socket.SO_SNDBUF, socket.SO_RCVBUF):
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
@@ -112,12 +122,19 @@ class Link:
         return isinstance(self._sock, TlsSocket) and self._sock.has_buffered_input
 
     def uses_shared_memory(self, size: int) -> bool:
-        """Return whether a payload of `size` bytes is passed through shared memory. Both ends give the same answer."""
-        return (self._outgoing is not None or self._incoming is not None) and shared_memory.fits(size)
+        """Return whether a payload of `size` bytes is passed through shared memory.
+
+        Both ends give the same answer.
+        """
+        return (self._outgoing is not None or self._incoming is not None) and shared_memory.fits(
+            size
+        )
 
     # ------------------------------------------------------------------------------------------------ sending
 
-    def send(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b"") -> int:
+    def send(
+        self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b""
+    ) -> int:
         """Send a frame to the ring neighbor without blocking, and return its sequence number (a ticket).
 
         The payload must not be modified until `done` reaches that number.
@@ -125,22 +142,33 @@ class Link:
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
         check = 0 if shared else frames.payload_checksum(view)
-        header = memoryview(Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check).pack())
+        header = memoryview(
+            Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check).pack()
+        )
         if shared:
             return self._issue(_Frame([header], view))
         return self._issue(_Frame([header, view] if view.nbytes else [header]))
 
-    def send_with_next(self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview) -> None:
+    def send_with_next(
+        self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview
+    ) -> None:
         """Copy a small frame and send it together with the next frame, so that the peer wakes up only once."""
         header = Header(
-            kind, self.generation, step, piece, coverage, payload.nbytes, check=frames.payload_checksum(payload)
+            kind,
+            self.generation,
+            step,
+            piece,
+            coverage,
+            payload.nbytes,
+            check=frames.payload_checksum(payload),
         )
         self._kept += header.pack() + payload
 
     def reserve(self, size: int) -> Buffer | None:
         """Return a shared-memory buffer for the next payload, which the caller fills and sends with `send_reserved`.
 
-        Returns None if shared memory is unavailable or full, or if frames are queued. The caller then uses `send`.
+        Returns None if shared memory is unavailable or full, or if frames are queued. The caller
+        then uses `send`.
         """
         if self._outgoing is None or not shared_memory.fits(size) or self.done != self.issued:
             return None
@@ -150,7 +178,9 @@ class Link:
         """Send the payload that was written to the buffer from `reserve`, and return the frame's sequence number."""
         assert self._outgoing is not None
         self._outgoing.filled()
-        header = memoryview(Header(kind, self.generation, step, piece, coverage, size, shared=True).pack())
+        header = memoryview(
+            Header(kind, self.generation, step, piece, coverage, size, shared=True).pack()
+        )
         return self._issue(_Frame([header]))
 
     def _issue(self, frame: _Frame) -> int:
@@ -167,7 +197,9 @@ class Link:
                 return frame.ticket
             self._queue.append(frame)
             if self._sender is None:
-                self._sender = threading.Thread(target=self._run, name=f"ring-send-{self.side}", daemon=True)
+                self._sender = threading.Thread(
+                    target=self._run, name=f"ring-send-{self.side}", daemon=True
+                )
                 self._sender.start()
             self._cv.notify_all()
         return frame.ticket
@@ -177,7 +209,9 @@ class Link:
         if not self._copy_to_shared_memory(frame):
             return False
         try:
-            frame.parts = _skip(frame.parts, self._sock.sendmsg(frame.parts, (), socket.MSG_DONTWAIT))
+            frame.parts = _skip(
+                frame.parts, self._sock.sendmsg(frame.parts, (), socket.MSG_DONTWAIT)
+            )
         except BlockingIOError:
             return False
         except OSError as error:
@@ -185,7 +219,10 @@ class Link:
         return not frame.parts
 
     def _copy_to_shared_memory(self, frame: _Frame) -> bool:
-        """Copy the frame's shared-memory payload, if it has one, to a free chunk. Return False if no chunk is free."""
+        """Copy the frame's shared-memory payload, if it has one, to a free chunk.
+
+        Return False if no chunk is free.
+        """
         if frame.shared_payload is None:
             return True
         assert self._outgoing is not None
@@ -236,13 +273,17 @@ class Link:
             self._spin_seconds = 0.0
 
     def _spin(self) -> None:
-        poll, deadline = select.poll(), time.monotonic() + self._spin_seconds
+        poll = select.poll()
+        deadline = time.monotonic() + self._spin_seconds
         poll.register(self._sock, select.POLLIN)
         while not poll.poll(0) and time.monotonic() < deadline:
             os.sched_yield()  # The peer may be waiting for this CPU.
 
     def receive_header(self) -> Header:
-        """Receive the next frame header from the ring neighbor. Raises `LinkBroken` if the neighbor has finished."""
+        """Receive the next frame header from the ring neighbor.
+
+        Raises `LinkBroken` if the neighbor has finished.
+        """
         if self._spin_seconds and not (self._aborted or self.has_buffered_input):
             self._spin()
         self._receive(memoryview(self._header))
@@ -252,13 +293,16 @@ class Link:
             raise LinkBroken(self.side, str(error)) from error
         if header.generation != self.generation:
             raise LinkBroken(
-                self.side, f"received a frame of generation {header.generation} in generation {self.generation}"
+                self.side,
+                f"received a frame of generation {header.generation} in generation "
+                f"{self.generation}",
             )
         if header.kind is Kind.BYE:
             raise LinkBroken(self.side, "finished", orderly=True)
         if header.shared and (self._incoming is None or not shared_memory.fits(header.length)):
             raise LinkBroken(self.side, f"protocol: {header} is invalid for shared memory")
-        self._payload_is_shared, self._check = header.shared, header.check
+        self._payload_is_shared = header.shared
+        self._check = header.check
         return header
 
     def receive_into(self, view: memoryview) -> None:
@@ -299,7 +343,9 @@ class Link:
             try:
                 count = self._sock.recv_into(view, view.nbytes, socket.MSG_WAITALL)
             except OSError as error:
-                raise LinkBroken(self.side, "aborted" if self._aborted else _format_error(error)) from error
+                raise LinkBroken(
+                    self.side, "aborted" if self._aborted else _format_error(error)
+                ) from error
             if count == 0:
                 raise LinkBroken(self.side, "aborted" if self._aborted else "closed by the peer")
             view = view[count:]
@@ -307,13 +353,19 @@ class Link:
     # ------------------------------------------------------------------------------------------------ closing
 
     def bye(self, step: int) -> None:
-        """Notify the ring neighbor, after all queued frames, that this worker has finished. Errors are ignored."""
+        """Notify the ring neighbor, after all queued frames, that this worker has finished.
+
+        Errors are ignored.
+        """
         with contextlib.suppress(LinkBroken):
             self.send(Kind.BYE, step, 0, 0)
             self.drain(5.0)
 
     def fileno(self) -> int:
-        """Return the socket's descriptor, or -1 after `close`. Check `has_buffered_input` before polling for input."""
+        """Return the socket's descriptor, or -1 after `close`.
+
+        Check `has_buffered_input` before polling for input.
+        """
         return self._sock.fileno()
 
     def interrupt(self) -> None:
@@ -322,12 +374,21 @@ class Link:
             self._sock.shutdown(socket.SHUT_RD)
 
     def drain(self, seconds: float) -> bool:
-        """Wait until all queued frames are written to the socket. Returns False on timeout or after `abort`."""
+        """Wait until all queued frames are written to the socket.
+
+        Returns False on timeout or after `abort`.
+        """
         with self._cv:
-            return self._cv.wait_for(lambda: self._aborted or not self._queue, seconds) and not self._aborted
+            return (
+                self._cv.wait_for(lambda: self._aborted or not self._queue, seconds)
+                and not self._aborted
+            )
 
     def abort(self) -> None:
-        """Shut down the link, so that blocked calls raise `LinkBroken`. This method is thread-safe and idempotent."""
+        """Shut down the link, so that blocked calls raise `LinkBroken`.
+
+        This method is thread-safe and idempotent.
+        """
         self._aborted = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -336,11 +397,16 @@ class Link:
             self._cv.notify_all()
 
     def close(self) -> None:
-        """Abort the link, join the sender thread and close the descriptors. Thread-safe and idempotent."""
+        """Abort the link, join the sender thread and close the descriptors.
+
+        Thread-safe and idempotent.
+        """
         self.abort()
         with self._cv:
             if self._freed:
-                return  # Closing a descriptor twice could close an unrelated file that has reused its number.
+                # Closing a descriptor twice could close an unrelated file that has reused its
+                # number.
+                return
             self._freed = True
         if self._sender is not None and self._sender is not threading.current_thread():
             self._sender.join()

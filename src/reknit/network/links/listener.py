@@ -1,8 +1,8 @@
 """The listening socket of a worker, an agent or a server, which authenticates incoming connections and queues them.
 
-A connection for a future membership generation stays queued, because its client may have received the membership change
-first. Connections for past generations are rejected. Each handshake runs on its own thread, so that a slow or malicious
-client does not delay other clients.
+A connection for a future membership generation stays queued, because its client may have received
+the membership change first. Connections for past generations are rejected. Each handshake runs on
+its own thread, so that a slow or malicious client does not delay other clients.
 """
 
 from __future__ import annotations
@@ -56,11 +56,14 @@ class Listener:
         worker: str,
         secret: str,
         host: str,  # The address to bind. The kernel chooses the port.
-        on_arrival: Callable[[], None],  # Called on the handshake's thread after each successful handshake.
+        # Called on the handshake's thread after each successful handshake.
+        on_arrival: Callable[[], None],
         *,
-        share_memory: bool = True,  # Whether to accept shared memory from ring neighbors on this host.
+        # Whether to accept shared memory from ring neighbors on this host.
+        share_memory: bool = True,
         tls: MutualTls | None = None,
-        log_all: bool = False,  # Whether to log every failed handshake, and not only rejected TLS credentials.
+        # Whether to log every failed handshake, and not only rejected TLS credentials.
+        log_all: bool = False,
     ) -> None:
         self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -78,7 +81,8 @@ class Listener:
         self._closed = False
         self._tls = tls
         self._log_all = log_all
-        self._pending: dict[socket.socket, str] = {}  # The client's host for each handshake in progress, oldest first.
+        # The client's host for each handshake in progress, oldest first.
+        self._pending: dict[socket.socket, str] = {}
         self._logged: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
         self._thread.start()
@@ -93,7 +97,9 @@ class Listener:
                 self._pending[sock] = host
                 if len(self._pending) > _MAX_PENDING:
                     self._drop_one()
-            threading.Thread(target=self._handshake, args=(sock, host), name="ring-hello", daemon=True).start()
+            threading.Thread(
+                target=self._handshake, args=(sock, host), name="ring-hello", daemon=True
+            ).start()
 
     def _drop_one(self) -> None:
         """Abort the oldest handshake of the host with the most pending handshakes, so that no host can block others."""
@@ -113,9 +119,12 @@ class Listener:
 
     def _log_rejection(self, host: str, error: Exception) -> None:
         """Log a rejected connection, at a limited rate."""
-        now, rejection = time.monotonic(), (host, str(error))
+        now = time.monotonic()
+        rejection = (host, str(error))
         with self._lock:
-            self._logged = {logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL}
+            self._logged = {
+                logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL
+            }
             if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
                 return
             self._logged[rejection] = now
@@ -129,12 +138,15 @@ class Listener:
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock = self._authenticate(sock, host)
-            claim, segment = peer_authentication.accept(sock, job, worker, secret, self._oldest, handoff=self._handoff)
+            claim, segment = peer_authentication.accept(
+                sock, job, worker, secret, self._oldest, handoff=self._handoff
+            )
         except (Refused, OSError) as error:
             self.refusals = [*self.refusals[-31:], str(error)]
             if self._log_all:
                 self._log_rejection(host, error)
-            with self._lock:  # `_drop_one` must not shut down a descriptor that was closed and reused.
+            # `_drop_one` must not shut down a descriptor that was closed and reused.
+            with self._lock:
                 sock.close()
             return
         finally:

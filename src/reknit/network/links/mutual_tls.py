@@ -1,15 +1,16 @@
 """Mutual TLS 1.3 for the connections of a secured cluster, using the standard library's `ssl` module.
 
-During a key rotation, a node has certificates from two authorities and does not know which ones its peer trusts. The
-TLS handshake is therefore wrapped in messages that select the authority, and that tell a rejected client the reason:
+During a key rotation, a node has certificates from two authorities and does not know which ones its
+peer trusts. The TLS handshake is therefore wrapped in messages that select the authority, and that
+tell a rejected client the reason:
 
     client -> {tls: {authority: ClientHello}}       one for each authority that issued a certificate to the client
     server -> {authority, tls}                      the latest authority that both trust, or {refused: reason}
     client -> {tls: Finished, whether to encrypt}
     server -> {tls: whether to encrypt}             or {refused: reason}
 
-The same TLS session then carries all further bytes as ordinary TLS records (`TlsSocket`). The connection continues
-unencrypted only if both sides were started with `--no-encrypt-links`.
+The same TLS session then carries all further bytes as ordinary TLS records (`TlsSocket`). The
+connection continues unencrypted only if both sides were started with `--no-encrypt-links`.
 """
 
 from __future__ import annotations
@@ -31,18 +32,22 @@ from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key,
 from .peer_authentication import Connection, Refused, receive_message, send_message
 
 MAX_SEND = 1 << 20
-"""Maximum number of plaintext bytes that one send call encrypts. The largest all-reduce chunk fits in one call."""
+"""Maximum number of plaintext bytes that one send call encrypts.
+
+The largest all-reduce chunk fits in one call.
+"""
 _RECEIVE_BUFFER = 256 << 10
 _MAX_RECORD = 16 << 10  # TLS limits a record to this many plaintext bytes.
-_PLAIN, _ENCRYPTED = b"p", b"e"
+_PLAIN = b"p"
+_ENCRYPTED = b"e"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MutualTls:
     """The TLS configuration of a worker or an agent.
 
-    `connect` and `accept` return the socket to use from then on. They raise `Refused` if either side rejects the other,
-    and `OSError` if the connection fails.
+    `connect` and `accept` return the socket to use from then on. They raise `Refused` if either
+    side rejects the other, and `OSError` if the connection fails.
     """
 
     key_file: str
@@ -52,30 +57,48 @@ class MutualTls:
     @classmethod
     def of(cls, context: RunContext) -> MutualTls | None:
         """Return the TLS configuration for a run, or None if the cluster is not secured."""
-        return cls(context.endpoint.key, context.job, context.encrypt_links) if context.endpoint.key else None
+        return (
+            cls(context.endpoint.key, context.job, context.encrypt_links)
+            if context.endpoint.key
+            else None
+        )
 
     def connect(self, sock: socket.socket, transport: Connection) -> socket.socket:
-        """Perform the client side of the TLS handshake. `transport` is `sock` or a wrapper that adds a timeout."""
-        offers = {name: _Handshake(mine, server=False) for name, mine in self._credentials().items()}
-        reply = _request(transport, {name: handshake.step(b"") for name, handshake in offers.items()})
+        """Perform the client side of the TLS handshake.
+
+        `transport` is `sock` or a wrapper that adds a timeout.
+        """
+        offers = {
+            name: _Handshake(mine, server=False) for name, mine in self._credentials().items()
+        }
+        reply = _request(
+            transport, {name: handshake.step(b"") for name, handshake in offers.items()}
+        )
         handshake = offers.get(str(reply.get("authority")))
         if handshake is None:
             raise Refused("the peer's credentials belong to a different cluster")
         finished = handshake.step(reply.get("tls"))
         handshake.check_peer(self.job)
-        reply = _request(transport, finished + handshake.write(_ENCRYPTED if self.encrypt else _PLAIN))
+        reply = _request(
+            transport, finished + handshake.write(_ENCRYPTED if self.encrypt else _PLAIN)
+        )
         plain = handshake.read(reply.get("tls")) == _PLAIN and not self.encrypt
         return sock if plain else handshake.wrap(sock)
 
     def accept(self, sock: socket.socket) -> socket.socket:
-        """Perform the server side of the TLS handshake. A client that is rejected receives the reason."""
+        """Perform the server side of the TLS handshake.
+
+        A client that is rejected receives the reason.
+        """
         try:
             offers, mine = receive_message(sock).get("tls"), self._credentials()
             if not isinstance(offers, dict):
                 raise Refused("no credentials were presented, but this cluster is secured")
             name = next((name for name in reversed(mine) if name in offers), None)
             if name is None:
-                raise Refused("the credentials belong to a different cluster, or were replaced by a rotation")
+                raise Refused(
+                    "the credentials belong to a different cluster, or were replaced by a rotation"
+                )
             handshake = _Handshake(mine[name], server=True)
             send_message(sock, {"authority": name, "tls": handshake.step(offers[name])})
             handshake.step(receive_message(sock).get("tls"))
@@ -89,16 +112,24 @@ class MutualTls:
         return sock if plain else handshake.wrap(sock)
 
     def _credentials(self) -> dict[str, Credentials]:
-        return {hashlib.sha256(c.authority.encode()).hexdigest()[:16]: c for c in read_key(self.key_file).credentials}
+        return {
+            hashlib.sha256(c.authority.encode()).hexdigest()[:16]: c
+            for c in read_key(self.key_file).credentials
+        }
 
 
 class _Handshake:
-    """One side of a TLS handshake without I/O. Its methods take bytes from the peer and return bytes for the peer."""
+    """One side of a TLS handshake without I/O.
+
+    Its methods take bytes from the peer and return bytes for the peer.
+    """
 
     def __init__(self, mine: Credentials, *, server: bool) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = tls_context(mine.identity, mine.authority, server=server)
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server, None if server else NODE_NAME)
+        self._tls = context.wrap_bio(
+            self._incoming, self._outgoing, server, None if server else NODE_NAME
+        )
         self._done = False
 
     def step(self, data: object) -> bytes:
@@ -119,7 +150,8 @@ class _Handshake:
             raise _invalid_handshake()
         certificate: Any = self._tls.getpeercert()
         subject = dict(part[0] for part in certificate["subject"])
-        name, peer_job = subject["commonName"], subject["organizationalUnitName"]
+        name = subject["commonName"]
+        peer_job = subject["organizationalUnitName"]
         if ("DNS", NODE_NAME) not in certificate["subjectAltName"]:
             raise Refused(f"the credentials {name!r} are not node credentials")
         if peer_job not in (ALL_JOBS, job):
@@ -153,24 +185,35 @@ def _request(transport: Connection, tls: object) -> dict[str, Any]:
 
 
 class TlsSocket(socket.socket):
-    """A socket that sends and receives through an established TLS session. It takes over the descriptor of `plain`.
+    """A socket that sends and receives through an established TLS session.
 
-    Unlike with `ssl.SSLSocket`, one thread may send while another receives, and any thread may call `shutdown` to
-    interrupt both. A lock protects the session, and no thread holds that lock while it waits for the network.
+    It takes over the descriptor of `plain`.
+
+    Unlike with `ssl.SSLSocket`, one thread may send while another receives, and any thread may call
+    `shutdown` to interrupt both. A lock protects the session, and no thread holds that lock while
+    it waits for the network.
 
     - A send that raises `BlockingIOError` or `TimeoutError` must be repeated with the same data.
-    - `poll` does not see data that this object has already read from the kernel. Check `has_buffered_input` first.
-    - Closing sends no `close_notify`, so a forked child can close its copy without affecting the parent. All protocols
-      on top of this class detect truncation, because their messages have known lengths.
+    - `poll` does not see data that this object has already read from the kernel. Check
+      `has_buffered_input` first.
+    - Closing sends no `close_notify`, so a forked child can close its copy without affecting the
+      parent. All protocols on top of this class detect truncation, because their messages have
+      known lengths.
     """
 
     def __init__(
-        self, plain: socket.socket, session: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+        self,
+        plain: socket.socket,
+        session: ssl.SSLObject,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
     ) -> None:
         timeout = plain.gettimeout()
         super().__init__(plain.family, plain.type, plain.proto, plain.detach())
         self.settimeout(timeout)
-        self._session, self._incoming, self._outgoing = session, incoming, outgoing
+        self._session = session
+        self._incoming = incoming
+        self._outgoing = outgoing
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._unsent = memoryview(b"")  # Ciphertext that the kernel has not accepted yet.
@@ -184,10 +227,15 @@ class TlsSocket(socket.socket):
         with self._lock:
             return bool(self._failure or self._incoming.pending or self._session.pending())
 
-    def sendmsg(self, buffers: Iterable[Any], _ancillary: Any = (), flags: int = 0, _address: Any = None, /) -> int:
+    def sendmsg(
+        self, buffers: Iterable[Any], _ancillary: Any = (), flags: int = 0, _address: Any = None, /
+    ) -> int:
         """Encrypt and send up to `MAX_SEND` bytes of the buffers, and return the number of plaintext bytes sent."""
-        if os.getpid() != self._pid:  # Parent and child would encrypt different data with the same nonce.
-            raise OSError(errno.EBADF, "a forked process cannot send on its parent's TLS connection")
+        # Parent and child would encrypt different data with the same nonce.
+        if os.getpid() != self._pid:
+            raise OSError(
+                errno.EBADF, "a forked process cannot send on its parent's TLS connection"
+            )
         if not self._unsent:
             self._encrypt(buffers)
         while self._unsent:
@@ -205,7 +253,10 @@ class TlsSocket(socket.socket):
             view = view[self.send(view, flags) :]
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
-        """Send a file from `offset` to its end. The inherited method would bypass the encryption."""
+        """Send a file from `offset` to its end.
+
+        The inherited method would bypass the encryption.
+        """
         assert count is None
         file.seek(offset)
         while data := file.read(MAX_SEND):
@@ -213,17 +264,22 @@ class TlsSocket(socket.socket):
         return int(file.tell()) - offset
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        """Receive plaintext, and return the number of bytes, or 0 at the end of the stream. Ignores `MSG_WAITALL`.
+        """Receive plaintext, and return the number of bytes, or 0 at the end of the stream.
+
+        Ignores `MSG_WAITALL`.
 
         Raises:
-            OSError: The connection failed. If a record was invalid, this and all later calls fail with `EBADMSG`.
+            OSError: The connection failed. If a record was invalid, this and all later calls fail
+                with `EBADMSG`.
         """
         view = memoryview(buffer).cast("B")[: nbytes or None]
         while view:
             if count := self._decrypt_into(view):
                 return count
             if self._failure is not None:
-                raise OSError(errno.EBADMSG, "a TLS record was modified, replayed or forged") from self._failure
+                raise OSError(
+                    errno.EBADMSG, "a TLS record was modified, replayed or forged"
+                ) from self._failure
             received = super().recv_into(self._receive_buffer, 0, flags & ~socket.MSG_WAITALL)
             if not received:
                 break
@@ -247,18 +303,25 @@ class TlsSocket(socket.socket):
             self._unsent, self._plaintext_size = memoryview(self._outgoing.read()), size
 
     def _decrypt_into(self, view: memoryview) -> int:
-        """Decrypt the complete records that have been received, until `view` is full. Return the number of bytes."""
+        """Decrypt the complete records that have been received, until `view` is full.
+
+        Return the number of bytes.
+        """
         filled = 0
-        read: Any = self._session.read  # With a buffer it returns a count, which its type stub does not express.
+        # With a buffer it returns a count, which its type stub does not express.
+        read: Any = self._session.read
         with self._lock:
             try:
                 while filled < len(view) and self._failure is None:
                     count = read(min(_MAX_RECORD, len(view) - filled), view[filled:])
                     if not count:
-                        raise ssl.SSLZeroReturnError("the peer sent close_notify, which this protocol does not use")
+                        raise ssl.SSLZeroReturnError(
+                            "the peer sent close_notify, which this protocol does not use"
+                        )
                     filled += count
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLError as error:
-                self._failure = error.with_traceback(None)  # The traceback would keep the caller's buffer alive.
+                # The traceback would keep the caller's buffer alive.
+                self._failure = error.with_traceback(None)
         return filled

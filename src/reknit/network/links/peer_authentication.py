@@ -7,12 +7,12 @@ The proofs are bound to the job, the generation, both workers and the purpose of
     client -> {proof = HMAC(secret, "client" | hello | nonce), token}
     server -> {ok: true, shared_memory}                                             or {refused: reason}
 
-`handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a shared-memory segment to
-that socket, along with `token`. `shared_memory` confirms that the server has mapped the segment, so that either both
-ends use it or neither does.
+`handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a
+shared-memory segment to that socket, along with `token`. `shared_memory` confirms that the server
+has mapped the segment, so that either both ends use it or neither does.
 
-Each message is a u32 length (at most 4 KiB) followed by msgpack. In a secured cluster, this handshake follows the TLS
-handshake and is encrypted.
+Each message is a u32 length (at most 4 KiB) followed by msgpack. In a secured cluster, this
+handshake follows the TLS handshake and is encrypted.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class Refused(ReknitError):
     """One end rejected the connection during a handshake. The message gives the reason."""
 
     def __init__(self, reason: str) -> None:
-        # An unauthenticated peer controls part of this text, which is written to logs and terminals.
+        # An unauthenticated peer controls part of this text, which is written to logs and
+        # terminals.
         super().__init__("".join(c if c.isprintable() else "?" for c in reason[:300]))
 
 
@@ -70,11 +71,13 @@ class Hello:
         return msgpack_codec.pack(list(dataclasses.astuple(self)))
 
 
-def initiate(sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b"") -> bool:
+def initiate(
+    sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b""
+) -> bool:
     """Authenticate to a peer with the job's secret, and return whether the peer agreed to use shared memory.
 
-    The caller sets the timeout. `offer` sends a shared-memory segment to the named Unix socket and returns the token
-    that identifies it, which is empty if that socket is unreachable.
+    The caller sets the timeout. `offer` sends a shared-memory segment to the named Unix socket and
+    returns the token that identifies it, which is empty if that socket is unreachable.
 
     Raises:
         Refused: The server rejected the client, or does not know the secret.
@@ -84,10 +87,15 @@ def initiate(sock: Connection, hello: Hello, secret: str, offer: Callable[[str],
     reply = receive_message(sock)
     if "refused" in reply:
         raise Refused(str(reply["refused"]))
-    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"server", hello, client_nonce)):
+    if not hmac.compare_digest(
+        _bytes(reply.get("proof")), _proof(secret, b"server", hello, client_nonce)
+    ):
         raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
     token = offer(str(reply.get("handoff", "")))
-    send_message(sock, {"proof": _proof(secret, b"client", hello, _bytes(reply.get("nonce"))), "token": token})
+    send_message(
+        sock,
+        {"proof": _proof(secret, b"client", hello, _bytes(reply.get("nonce"))), "token": token},
+    )
     last = receive_message(sock)
     if not last.get("ok"):
         raise Refused(str(last.get("refused", "refused without a reason")))
@@ -108,7 +116,8 @@ def accept(
     The caller sets the timeout.
 
     Raises:
-        Refused: The job, worker or secret is wrong, the generation is stale, or the client uses a different protocol.
+        Refused: The job, worker or secret is wrong, the generation is stale, or the client uses a
+            different protocol.
     """
     first = receive_message(sock)
     try:
@@ -122,7 +131,9 @@ def accept(
     elif hello.to != worker:
         reason = f"the connection was meant for {hello.to!r}, but reached {worker!r}"
     elif hello.generation < oldest_generation:
-        reason = f"generation {hello.generation} is stale; the current generation is {oldest_generation}"
+        reason = (
+            f"generation {hello.generation} is stale; the current generation is {oldest_generation}"
+        )
     if reason:
         send_message(sock, {"refused": reason})
         raise Refused(reason)
@@ -131,7 +142,9 @@ def accept(
     proof = _proof(secret, b"server", hello, client_nonce)
     send_message(sock, {"nonce": server_nonce, "proof": proof, "handoff": name})
     reply = receive_message(sock)
-    if not hmac.compare_digest(_bytes(reply.get("proof")), _proof(secret, b"client", hello, server_nonce)):
+    if not hmac.compare_digest(
+        _bytes(reply.get("proof")), _proof(secret, b"client", hello, server_nonce)
+    ):
         reason = f"{hello.worker!r} does not know the secret of job {job!r}"
         send_message(sock, {"refused": reason})
         raise Refused(reason)
@@ -146,7 +159,9 @@ def accept(
 
 
 def _proof(secret: str, side: bytes, hello: Hello, nonce: bytes) -> bytes:
-    return hmac.new(secret.encode(), side + b"|" + hello.bytes() + b"|" + nonce, hashlib.sha256).digest()
+    return hmac.new(
+        secret.encode(), side + b"|" + hello.bytes() + b"|" + nonce, hashlib.sha256
+    ).digest()
 
 
 def _bytes(value: object) -> bytes:
@@ -168,7 +183,9 @@ def receive_message(sock: Connection) -> dict[str, Any]:
         message = msgpack_codec.unpack(_receive_exactly(sock, length))
     except WireError as error:
         raise Refused(str(error)) from error
-    if not isinstance(message, dict) or not all(isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS):
+    if not isinstance(message, dict) or not all(
+        isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS
+    ):
         raise Refused("received a message that is not a reknit handshake")
     return message
 

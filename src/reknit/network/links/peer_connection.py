@@ -1,9 +1,10 @@
 """The client and server for all peer-to-peer connections other than those of the all-reduce ring.
 
-These connections carry training state and gradients for joining workers, cached files, snapshots, and failure
-notifications from agents. Each connection uses a blocking socket and its own thread. A message is a u32 length followed
-by a msgpack dict, and optionally by raw bytes. Every blocking call returns when the socket's timeout expires, when the
-connection closes, or when another thread calls `shutdown`.
+These connections carry training state and gradients for joining workers, cached files, snapshots,
+and failure notifications from agents. Each connection uses a blocking socket and its own thread. A
+message is a u32 length followed by a msgpack dict, and optionally by raw bytes. Every blocking call
+returns when the socket's timeout expires, when the connection closes, or when another thread calls
+`shutdown`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ SLICE = 1 << 20
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
 _MAX_CONNECTIONS = 256
-"""Maximum number of concurrent connections per server. Further clients are disconnected and try another worker."""
+"""Maximum number of concurrent connections per server.
+
+Further clients are disconnected and try another worker.
+"""
 send = peer_authentication.send_message  # Messages have the same framing as those of the handshake.
 
 
@@ -57,7 +61,8 @@ def connect(
     secret: str,
     *,
     cancelled: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
-    made: Callable[[socket.socket], object],  # Receives each new socket, so that another thread can shut it down.
+    # Receives each new socket, so that another thread can shut it down.
+    made: Callable[[socket.socket], object],
     tls: MutualTls | None = None,
 ) -> socket.socket:
     """Connect to a peer's listener and authenticate.
@@ -87,8 +92,12 @@ def connect(
     return sock
 
 
-def send_bytes(sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False) -> None:
-    """Send a buffer over a peer connection. The socket's timeout applies to each send call separately.
+def send_bytes(
+    sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False
+) -> None:
+    """Send a buffer over a peer connection.
+
+    The socket's timeout applies to each send call separately.
 
     Raises:
         OSError: The connection failed, or the peer stopped reading.
@@ -123,7 +132,9 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     return message
 
 
-def receive_into(sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None) -> None:
+def receive_into(
+    sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None
+) -> None:
     """Fill `view` with bytes from a socket, calling `each` on every received chunk, for example to hash it.
 
     Raises:
@@ -143,7 +154,8 @@ def pending(sock: socket.socket) -> bool:
     """Return, without blocking, whether the peer has sent data or closed the connection."""
     if isinstance(sock, TlsSocket) and sock.has_buffered_input:
         return True
-    return tcp.ready(sock, select.POLLIN, 0)  # On a socket with a timeout, `recv` blocks even with MSG_DONTWAIT.
+    # On a socket with a timeout, `recv` blocks even with MSG_DONTWAIT.
+    return tcp.ready(sock, select.POLLIN, 0)
 
 
 def shutdown(sock: socket.socket | None) -> None:
@@ -156,8 +168,12 @@ def shutdown(sock: socket.socket | None) -> None:
 class SideServer:
     """Serves one kind of peer connection, such as file transfers, by calling `serve` on a thread per connection."""
 
-    def __init__(self, purpose: str, serve: Callable[[socket.socket], None], *, limit: int = _MAX_CONNECTIONS) -> None:
-        self._purpose, self._serve, self._limit = purpose, serve, limit
+    def __init__(
+        self, purpose: str, serve: Callable[[socket.socket], None], *, limit: int = _MAX_CONNECTIONS
+    ) -> None:
+        self._purpose = purpose
+        self._serve = serve
+        self._limit = limit
         self._lock = threading.Lock()
         self._served: dict[threading.Thread, socket.socket] = {}
         self._closed = False
@@ -165,7 +181,9 @@ class SideServer:
     def arrived(self, listener: Listener) -> None:
         """Start a handler thread for each connection to this server that `listener` has accepted."""
         while (taken := listener.take_any(self._purpose)) is not None:
-            thread = threading.Thread(target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True)
+            thread = threading.Thread(
+                target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True
+            )
             with self._lock:
                 if self._closed or len(self._served) >= self._limit:
                     taken[1].close()

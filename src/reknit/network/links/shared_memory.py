@@ -1,14 +1,16 @@
 """The shared-memory transport for all-reduce payloads between two workers on the same host.
 
-The sender creates a segment (`Outgoing`) and passes two file descriptors to the receiver (`Incoming`). The first is the
-memory, which is sealed so that no other process can resize or write it. The second is an eventfd on which the receiver
-counts the chunks that it has released. The sender writes a chunk and then sends the frame header over TCP, so the TCP
-socket still orders the frames and detects a lost peer. A chunk is reused only after the receiver has released it.
+The sender creates a segment (`Outgoing`) and passes two file descriptors to the receiver
+(`Incoming`). The first is the memory, which is sealed so that no other process can resize or write
+it. The second is an eventfd on which the receiver counts the chunks that it has released. The
+sender writes a chunk and then sends the frame header over TCP, so the TCP socket still orders the
+frames and detects a lost peer. A chunk is reused only after the receiver has released it.
 
-The descriptors are passed through an abstract Unix datagram socket (`HandoffSocket`), whose random name the server
-sends during the authentication handshake. The name is reachable only within one network namespace, which proves that
-the client is on the same host. The client (`Offer`) sends the descriptors with a random token, and sends the token
-again when it authenticates. The server only uses descriptors whose token it has received from an authenticated client.
+The descriptors are passed through an abstract Unix datagram socket (`HandoffSocket`), whose random
+name the server sends during the authentication handshake. The name is reachable only within one
+network namespace, which proves that the client is on the same host. The client (`Offer`) sends the
+descriptors with a random token, and sends the token again when it authenticates. The server only
+uses descriptors whose token it has received from an authenticated client.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ CHUNKS = 16
 MIN_PAYLOAD = 16 << 10
 """Minimum size in bytes of a payload that is sent through shared memory instead of the socket."""
 BATCH = 4
-"""The number of chunks that the receiver releases together, because each release may wake the sender's thread."""
+"""The number of chunks that the receiver releases together, because each release may wake the
+sender's thread.
+"""
 
 _SEALS = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE | memfd.SEAL_SEAL
 _SIZE = CHUNK * CHUNKS
@@ -43,7 +47,9 @@ _NOTHING: Buffer = np.empty(0, np.uint8)
 _FD = struct.Struct("i")
 _TOKEN_SIZE = 16
 _MAX_UNCLAIMED = 32
-"""Maximum number of received shared-memory segments that are kept while their senders authenticate."""
+"""Maximum number of received shared-memory segments that are kept while their senders
+authenticate.
+"""
 
 
 def fits(size: int) -> bool:
@@ -52,7 +58,9 @@ def fits(size: int) -> bool:
 
 
 class Outgoing:
-    """The sender's end of a shared-memory buffer between two workers on the same host. Not thread-safe.
+    """The sender's end of a shared-memory buffer between two workers on the same host.
+
+    Not thread-safe.
 
     Raises `OSError` if shared memory is unavailable.
     """
@@ -75,7 +83,10 @@ class Outgoing:
 
     @property
     def descriptors(self) -> list[int]:
-        """The file descriptors that give the receiver access to the shared memory. Valid until `close_memory_fd`."""
+        """The file descriptors that give the receiver access to the shared memory.
+
+        Valid until `close_memory_fd`.
+        """
         return [self._memory_fd, self._release_fd]
 
     def close_memory_fd(self) -> None:
@@ -99,18 +110,25 @@ class Outgoing:
         self._next = (self._next + 1) % CHUNKS
 
     def wait(self, sock: socket.socket) -> None:
-        """Block until the receiver releases a shared-memory buffer. Raises `OSError` if the connection closes."""
+        """Block until the receiver releases a shared-memory buffer.
+
+        Raises `OSError` if the connection closes.
+        """
         poll = select.poll()
         poll.register(self._release_fd, select.POLLIN)
         # The receiver never sends on this socket, so it becomes readable only when it is closed.
         poll.register(sock, select.POLLIN | select.POLLRDHUP)
         if any(fd != self._release_fd for fd, _ in poll.poll()):
             raise ConnectionResetError(
-                sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or errno.ECONNRESET, "closed by the peer"
+                sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or errno.ECONNRESET,
+                "closed by the peer",
             )
 
     def close(self) -> None:
-        """Close the sender's file descriptors. The shared memory is unmapped when its last view is released."""
+        """Close the sender's file descriptors.
+
+        The shared memory is unmapped when its last view is released.
+        """
         for fd in (self._memory_fd, self._release_fd):
             if fd >= 0:
                 os.close(fd)
@@ -131,7 +149,9 @@ class Incoming:
             seals = memfd.get_seals(memory_fd)
             if seals & _SEALS != _SEALS or os.fstat(memory_fd).st_size != _SIZE:
                 raise OSError("not a sealed segment of the expected size")
-            self._memory = np.frombuffer(mmap.mmap(memory_fd, _SIZE, mmap.MAP_SHARED, mmap.PROT_READ), np.uint8)
+            self._memory = np.frombuffer(
+                mmap.mmap(memory_fd, _SIZE, mmap.MAP_SHARED, mmap.PROT_READ), np.uint8
+            )
         except (OSError, ValueError) as error:
             self.close()
             raise OSError(f"failed to map the peer's shared memory: {error}") from error
@@ -141,7 +161,10 @@ class Incoming:
         self._unreported = 0
 
     def payload(self, size: int) -> Buffer:
-        """Return a read-only view of the next payload in shared memory. It is valid until `release` is called."""
+        """Return a read-only view of the next payload in shared memory.
+
+        It is valid until `release` is called.
+        """
         at = self._next * CHUNK
         return self._memory[at : at + size]
 
@@ -154,7 +177,10 @@ class Incoming:
             os.eventfd_write(self._release_fd, BATCH)
 
     def close(self) -> None:
-        """Close the receiver's file descriptor. The shared memory is unmapped when its last view is released."""
+        """Close the receiver's file descriptor.
+
+        The shared memory is unmapped when its last view is released.
+        """
         if self._release_fd >= 0:
             os.close(self._release_fd)
         self._release_fd = -1
@@ -208,7 +234,9 @@ class HandoffSocket:
                 )
             except OSError:
                 return
-            descriptors = [fd for _, _, data in extra for (fd,) in _FD.iter_unpack(data[: len(data) // 4 * 4])]
+            descriptors = [
+                fd for _, _, data in extra for (fd,) in _FD.iter_unpack(data[: len(data) // 4 * 4])
+            ]
             if len(token) == _TOKEN_SIZE and descriptors:
                 _close(self._unclaimed.pop(token, []))
                 self._unclaimed[token] = descriptors
@@ -243,8 +271,12 @@ class Offer:
         return token
 
     def settle(self, *, taken: bool) -> Outgoing | None:
-        """Return the offered shared-memory segment if the peer accepted it. Otherwise close it and return None."""
-        segment, self.segment = self.segment, None
+        """Return the offered shared-memory segment if the peer accepted it.
+
+        Otherwise close it and return None.
+        """
+        segment = self.segment
+        self.segment = None
         if segment is not None and taken:
             segment.close_memory_fd()
             return segment

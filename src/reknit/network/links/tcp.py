@@ -1,9 +1,9 @@
 """Opens TCP connections that can be cancelled, and selects their congestion control algorithm.
 
-CUBIC and Reno treat every lost packet as congestion. With a round-trip time of 30 ms and 1% packet loss, a connection
-reaches about 5 Mbit/s regardless of the available bandwidth. High-latency connections therefore use BBR, which sends at
-the measured bandwidth. Parallel connections would not help: 1 Gbit/s would require 200 connections, and each frame
-would be delayed by the slowest one.
+CUBIC and Reno treat every lost packet as congestion. With a round-trip time of 30 ms and 1% packet
+loss, a connection reaches about 5 Mbit/s regardless of the available bandwidth. High-latency
+connections therefore use BBR, which sends at the measured bandwidth. Parallel connections would not
+help: 1 Gbit/s would require 200 connections, and each frame would be delayed by the slowest one.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ from reknit.config.address import split
 POLL_INTERVAL = 0.05
 """Seconds between checks for cancellation."""
 HIGH_LATENCY = 0.002
-"""The round-trip time, in seconds, from which a connection uses BBR. Connections within a data center stay below it."""
+"""The round-trip time, in seconds, from which a connection uses BBR.
+
+Connections within a data center stay below it.
+"""
 _MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's tcp_info, in microseconds.
 _UNKNOWN_RTT = 0xFFFFFFFF
 
 
 def ready(sock: socket.socket, events: int, seconds: float) -> bool:
     """Wait until a socket is readable (`select.POLLIN`) or writable (`select.POLLOUT`), or has failed."""
-    poll = select.poll()  # select() rejects descriptors above 1023, and scripts may have many open files.
+    # select() rejects descriptors above 1023, and scripts may have many open files.
+    poll = select.poll()
     poll.register(sock, events)
     return bool(poll.poll(1000 * seconds))
 
@@ -45,7 +49,8 @@ def connect(
     Args:
         address: The peer's `host:port`.
         timeout: Seconds to wait for a host that does not respond.
-        raise_if_cancelled: Called periodically while waiting. It cancels the attempt by raising an exception.
+        raise_if_cancelled: Called periodically while waiting. It cancels the attempt by raising an
+            exception.
         on_socket: Receives the socket before it connects, so that another thread can shut it down.
 
     Raises:
@@ -66,7 +71,9 @@ def connect(
             elif time.monotonic() > deadline:
                 raise TimeoutError(f"no response from {target[0]} within {timeout:g} s")
         if code not in (0, errno.EISCONN):
-            kind_of_error = ConnectionRefusedError if code == errno.ECONNREFUSED else ConnectionError
+            kind_of_error = (
+                ConnectionRefusedError if code == errno.ECONNREFUSED else ConnectionError
+            )
             raise kind_of_error(f"{errno.errorcode.get(code, '?')} (errno {code})")
         choose_congestion_control(sock)
     except BaseException:
@@ -78,7 +85,9 @@ def connect(
 def has_high_latency(sock: socket.socket) -> bool:
     """Return whether the shortest round trip that the kernel has measured is at least `HIGH_LATENCY`."""
     try:
-        (min_rtt,) = _MIN_RTT.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size))
+        (min_rtt,) = _MIN_RTT.unpack(
+            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+        )
     except (OSError, struct.error):
         return False
     return bool(HIGH_LATENCY * 1e6 <= min_rtt < _UNKNOWN_RTT)
@@ -97,5 +106,8 @@ def choose_congestion_control(sock: socket.socket) -> None:
 def _warn_once() -> None:
     log.get("links").warning(
         "failed to enable BBR on a high-latency connection: packet loss will slow down the ring",
-        hint="as root: modprobe tcp_bbr; sysctl net.ipv4.tcp_allowed_congestion_control='reno cubic bbr'",
+        hint=(
+            "as root: modprobe tcp_bbr; sysctl net.ipv4.tcp_allowed_congestion_control='reno "
+            "cubic bbr'"
+        ),
     )

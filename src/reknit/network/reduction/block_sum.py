@@ -1,14 +1,16 @@
 """The canonical order in which the gradients of a step's micro-batches (slots) are added.
 
-The slots are divided into *blocks* of consecutive slots. The slots of each block are added from left to right, and so
-are the sums of the blocks. With 6 slots and a block size of 3, every element of the result is::
+The slots are divided into *blocks* of consecutive slots. The slots of each block are added from
+left to right, and so are the sums of the blocks. With 6 slots and a block size of 3, every element
+of the result is::
 
     ((g0 + g1) + g2) + ((g3 + g4) + g5)
 
-The order depends only on the block size, so the result is bitwise identical for any assignment of slots to workers. A
-worker can add the slots of a block as it computes them, and then needs only one buffer for that block. If a block is
-divided among workers, only the owner of its first slot can do so, and the partial sum of the *open* block is sent to
-the next worker together with the total of the preceding blocks.
+The order depends only on the block size, so the result is bitwise identical for any assignment of
+slots to workers. A worker can add the slots of a block as it computes them, and then needs only one
+buffer for that block. If a block is divided among workers, only the owner of its first slot can do
+so, and the partial sum of the *open* block is sent to the next worker together with the total of
+the preceding blocks.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T", Buffer, "torch.Tensor")
 Target = Literal["total", "open"]
-"""The partial sum that an addition updates: the total of the preceding blocks, or the sum of the open block."""
+"""The partial sum that an addition updates: the total of the preceding blocks, or the sum of the
+open block.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -34,8 +38,10 @@ class SlotSum:
 
     first: int
     end: int
-    buffer: Buffer  # A flat buffer in host memory. Its gradient sections are unused if `on_device` is set.
-    on_device: torch.Tensor | None = None  # The bytes of the gradient sections, if the transport reduces them there.
+    # A flat buffer in host memory. Its gradient sections are unused if `on_device` is set.
+    buffer: Buffer
+    # The bytes of the gradient sections, if the transport reduces them there.
+    on_device: torch.Tensor | None = None
 
     @property
     def slots(self) -> range:
@@ -48,7 +54,8 @@ class Blocks:
     """The division of one step's slots into blocks."""
 
     size: int = 1  # The number of slots per block.
-    used: int = sys.maxsize  # The number of slots that contain samples. The last block ends with them.
+    # The number of slots that contain samples. The last block ends with them.
+    used: int = sys.maxsize
 
     def is_boundary(self, slot: int) -> bool:
         """Return whether no block contains both `slot` and the slot before it."""
@@ -73,34 +80,47 @@ class Blocks:
     def first_term(self, slots: range) -> range:
         """Return the longest prefix of a nonempty range of slots whose sum is part of the canonical sum."""
         if slots.start == 0:
-            return range(slots.stop - slots.stop % self.size if self.is_open(slots.stop) else slots.stop)
+            return range(
+                slots.stop - slots.stop % self.size if self.is_open(slots.stop) else slots.stop
+            )
         return slots[: self.size if self.is_boundary(slots.start) else 1]
 
     def split(self, slots: range) -> tuple[range, ...]:
         """Divide the used slots in a range into the fewest ranges whose sums are part of the canonical sum."""
-        terms, rest = [], range(slots.start, min(slots.stop, self.used))
+        terms = []
+        rest = range(slots.start, min(slots.stop, self.used))
         while rest:
             terms.append(self.first_term(rest))
             rest = rest[len(terms[-1]) :]
         return tuple(terms)
 
     def sum(self, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]) -> T:
-        """Add consecutive terms whose sum is part of the canonical sum. See `add` for the arguments."""
+        """Add consecutive terms whose sum is part of the canonical sum.
+
+        See `add` for the arguments.
+        """
         total, open_block = self.add(None, None, terms, add)
         result = open_block if total is None else total
         assert result is not None
         return result
 
     def add(
-        self, total: T | None, open_block: T | None, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]
+        self,
+        total: T | None,
+        open_block: T | None,
+        terms: Iterable[tuple[range, T]],
+        add: Callable[[T, T, Target], T],
     ) -> tuple[T | None, T | None]:
         """Continue the canonical sum with further terms, and return the new total and the sum of the open block.
 
         Args:
-            total: The sum of the first block and of all complete blocks before the terms, or None if there is none.
-            open_block: The sum of the slots before the terms that are in the same block, unless that is the first one.
+            total: The sum of the first block and of all complete blocks before the terms, or None
+                if there is none.
+            open_block: The sum of the slots before the terms that are in the same block, unless
+                that is the first one.
             terms: Consecutive ranges of slots, each with its sum.
-            add: Adds two values. The left one can be a term, so it must not be overwritten if the terms are kept.
+            add: Adds two values. The left one can be a term, so it must not be overwritten if the
+                terms are kept.
         """
         for slots, value in terms:
             if slots.start < self.size:

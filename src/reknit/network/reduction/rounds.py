@@ -1,7 +1,7 @@
 """The messages between workers and a reduction server.
 
-After the handshake, the server assigns a random ID to the connection. The workers exchange these IDs, and each one that
-takes part in a *round* then sends the same description of it:
+After the handshake, the server assigns a random ID to the connection. The workers exchange these
+IDs, and each one that takes part in a *round* then sends the same description of it:
 
     worker -> ROUND    the `Round`
     worker -> REDUCE   for each chunk, one frame per term of this worker
@@ -9,8 +9,9 @@ takes part in a *round* then sends the same description of it:
     server -> ALIVE    when it has nothing else to send
     server -> BYE      in place of ALIVE, once the server is draining
 
-There is no error message. If anything fails, the server closes the connections of all workers in the round. The workers
-still have their gradients, and add the missing chunks elsewhere. See docs/design/reduction-servers.md.
+There is no error message. If anything fails, the server closes the connections of all workers in
+the round. The workers still have their gradients, and add the missing chunks elsewhere. See
+docs/design/reduction-servers.md.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from .block_sum import Blocks
 PURPOSE = "reduction"
 """The purpose that a worker names in the handshake."""
 KEEPALIVE = 0.25
-"""Seconds between two checks whether a connection has been silent for that long and needs a keepalive frame."""
+"""Seconds between two checks whether a connection has been silent for that long and needs a
+keepalive frame.
+"""
 MAX_CHUNK = 1 << 20
 """The size limit of a chunk in bytes."""
 MAX_ROUND = 4 << 20
@@ -71,11 +74,20 @@ class Round(msgspec.Struct, frozen=True):
         """Raise `WireError` unless the terms make up a canonical sum and all chunks have valid sizes."""
         if self.block_size < 1 or not self.terms or not self.receivers:
             raise WireError("a round needs a positive block size, a term and a receiver")
-        if self.terms[0].first != 0 or any(left.end != right.first for left, right in itertools.pairwise(self.terms)):
-            raise WireError("the terms of a round must cover consecutive slots, starting with slot 0")
+        if self.terms[0].first != 0 or any(
+            left.end != right.first for left, right in itertools.pairwise(self.terms)
+        ):
+            raise WireError(
+                "the terms of a round must cover consecutive slots, starting with slot 0"
+            )
         for term in self.terms:
             if term.end <= term.first or self.blocks.first_term(term.slots) != term.slots:
-                raise WireError(f"the sum of the slots {term.first} to {term.end} is not part of the canonical sum")
+                raise WireError(
+                    f"the sum of the slots {term.first} to {term.end} is not part of the "
+                    "canonical sum"
+                )
         for dtype, size in self.chunks:
             if not 0 < size <= MAX_CHUNK or size % ITEM_SIZES[dtype]:
-                raise WireError(f"a chunk of {dtype} cannot have {size} bytes; the limit is {MAX_CHUNK}")
+                raise WireError(
+                    f"a chunk of {dtype} cannot have {size} bytes; the limit is {MAX_CHUNK}"
+                )

@@ -1,4 +1,6 @@
-"""Checkpoints in ring mode do not depend on the broker. test_object_store.py resumes from such a checkpoint."""
+"""Checkpoints in ring mode do not depend on the broker. test_object_store.py resumes from such a
+checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ from support.timeouts import TIMEOUT
 
 
 def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
-    """Retention catches up after an outage. In a second outage, Ctrl-C on one of two nodes saves."""
+    """Retention catches up after an outage.
+
+    In a second outage, Ctrl-C on one of two nodes saves.
+    """
     root = sandbox.directory / "saved"
 
     def saved() -> list[Manifest]:
@@ -48,7 +53,9 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     verify(root / "t" / last.directory)
 
 
-def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over(sandbox: Sandbox) -> None:
+def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over(
+    sandbox: Sandbox,
+) -> None:
     root = sandbox.directory / "saved"
     sandbox.script("train.py", TRAINING)
     sandbox.call("up")

@@ -11,7 +11,15 @@ import pytest
 
 from reknit.checkpoint.manifest import list_manifests
 from support.launchers import Command, Sandbox
-from support.runs.probes import TRAINING, committed_steps, events, latest_checkpoint_step, members, poll, wait_for_steps
+from support.runs.probes import (
+    TRAINING,
+    committed_steps,
+    events,
+    latest_checkpoint_step,
+    members,
+    poll,
+    wait_for_steps,
+)
 from support.timeouts import TIMEOUT
 
 RUN = ("run", "--ring", "--job", "t")
@@ -30,11 +38,16 @@ def run(module_sandbox: Sandbox) -> Command:
 
 
 def has_checkpoint(sandbox: Sandbox) -> bool:
-    return any(item.manifest is not None for item in list_manifests(sandbox.directory / "mount/saved", "t"))
+    return any(
+        item.manifest is not None for item in list_manifests(sandbox.directory / "mount/saved", "t")
+    )
 
 
 def replace_with_file(directory: Path) -> None:
-    """Replace a directory with a regular file. The workers can recreate the directory in between, so retry."""
+    """Replace a directory with a regular file.
+
+    The workers can recreate the directory in between, so retry.
+    """
     attempt = 0
     while not directory.is_file():
         directory.rename(directory.with_name(f"{directory.name}-{attempt}"))
@@ -43,26 +56,34 @@ def replace_with_file(directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("run")
-def test_node_is_rejected_when_it_cannot_write_to_the_checkpoint_directory(module_sandbox: Sandbox) -> None:
+def test_node_is_rejected_when_it_cannot_write_to_the_checkpoint_directory(
+    module_sandbox: Sandbox,
+) -> None:
     user = ("--user", "--map-root-user") if os.geteuid() != 0 else ()
     unshare = ("unshare", *user, "--mount", "--propagation", "private")
     mount = f"mount -t tmpfs -o ro tmpfs {module_sandbox.directory}/mount/saved"
     if subprocess.run([*unshare, "sh", "-c", mount], check=False, capture_output=True).returncode:
         pytest.skip("mount namespaces are not available")
     wrap = (*unshare, "sh", "-c", f'{mount} && exec "$@"', "sh")
-    rejected = module_sandbox.call(*RUN, "--node", "m", "--nnodes", "1:2", "train.py", code=2, wrap=wrap)
+    rejected = module_sandbox.call(
+        *RUN, "--node", "m", "--nnodes", "1:2", "train.py", code=2, wrap=wrap
+    )
     assert "Read-only file system" in rejected.shown
     assert "Traceback" not in rejected.shown
     assert members(module_sandbox, "t").keys() == {"n-0", "n-1"}
 
 
 @pytest.mark.usefixtures("run")
-def test_checkpoint_directory_is_recreated_when_its_parent_disappears(module_sandbox: Sandbox) -> None:
+def test_checkpoint_directory_is_recreated_when_its_parent_disappears(
+    module_sandbox: Sandbox,
+) -> None:
     (module_sandbox.directory / "mount").rename(module_sandbox.directory / "unmounted")
     poll(lambda: has_checkpoint(module_sandbox), "a new checkpoint")
 
 
-def test_training_continues_and_each_failure_is_reported_once(module_sandbox: Sandbox, run: Command) -> None:
+def test_training_continues_and_each_failure_is_reported_once(
+    module_sandbox: Sandbox, run: Command
+) -> None:
     sandbox = module_sandbox
     replace_with_file(sandbox.directory / "mount/saved")
 
@@ -70,11 +91,17 @@ def test_training_continues_and_each_failure_is_reported_once(module_sandbox: Sa
         return sum("File exists" in line and "snapshot" not in line for line in run.err)
 
     poll(lambda: reports() >= 2, "two failed checkpoints")
-    poll(lambda: any(e["alert"] == "checkpoint-failed" for e in events(sandbox, "t", "monitor.alert")), "the alert")
+    poll(
+        lambda: any(
+            e["alert"] == "checkpoint-failed" for e in events(sandbox, "t", "monitor.alert")
+        ),
+        "the alert",
+    )
     wait_for_steps(run)
     sandbox.call("stop", "--job", "t")
     assert run.wait(TIMEOUT) == 143, run.shown
-    # The summary has the error of the worker that reported first. One creates the directory, and the other reads it.
+    # The summary has the error of the worker that reported first. One creates the directory, and
+    # the other reads it.
     summary = "\n".join(run.err[-6:])
     assert "File exists" in summary or "Not a directory" in summary, run.shown
     failed = {event["checkpoint"] for event in events(sandbox, "t", "checkpoint.failed")}
@@ -89,7 +116,9 @@ def test_only_worker_can_be_replaced_and_saves_before_it_leaves(sandbox: Sandbox
     assert "reknit stop" in sandbox.call("drain", "n-0", "--job", "t", code=2).shown
     sandbox.call("drain", "n-0", "--replace", "--job", "t")
     poll(lambda: members(sandbox, "t").keys() == {"n-1"}, "the replacement")
-    _, *changes = (world for world in events(sandbox, "t", "world.changed") if world["status"] == "running")
+    _, *changes = (
+        world for world in events(sandbox, "t", "world.changed") if world["status"] == "running"
+    )
     assert all(world["planned"] for world in changes)
 
     def terminate_worker() -> int:
@@ -97,7 +126,10 @@ def test_only_worker_can_be_replaced_and_saves_before_it_leaves(sandbox: Sandbox
         (worker,) = members(sandbox, "t").values()
         os.kill(worker["pid"], signal.SIGTERM)
         poll(lambda: worker["pid"] not in sandbox.processes(), "the worker to exit")
-        poll(lambda: latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t"), "the final checkpoint")
+        poll(
+            lambda: latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t"),
+            "the final checkpoint",
+        )
         return latest_checkpoint_step(sandbox, "t")
 
     saved = terminate_worker()

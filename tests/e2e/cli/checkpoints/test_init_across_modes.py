@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from support.launchers import Sandbox
 
-# Each run also trains plain copies of its models, which load the previous run's copies with torch's own functions. All
-# ranks use the same batch, so averaging their gradients is exact.
+# Each run also trains plain copies of its models, which load the previous run's copies with torch's
+# own functions. All ranks use the same batch, so averaging their gradients is exact.
 SCRIPT = """
 import os
 import sys
@@ -76,6 +76,15 @@ def test_ring_mode_initializes_ddp_and_fsdp_which_initialize_ring_mode(sandbox: 
     sandbox.script("train.py", SCRIPT)
     for run, flag in enumerate(("--ring", "--nproc-per-node=2", "--ring")):
         source = ("--init-from", f"saved/job{run - 1}") if run else ()
-        flags = (flag, "--job", f"job{run}", "--checkpoint-dir", "saved", "--max-restarts", "0", *source)
+        flags = (
+            flag,
+            "--job",
+            f"job{run}",
+            "--checkpoint-dir",
+            "saved",
+            "--max-restarts",
+            "0",
+            *source,
+        )
         shown = sandbox.call("run", *flags, "train.py", str(run)).shown
         assert ("loaded the state of second for 4 of 4 parameters" in shown) == bool(run)

@@ -36,14 +36,18 @@ with reknit.join(state) as ring:
 """
 
 
-def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(sandbox: Sandbox) -> None:
+def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(
+    sandbox: Sandbox,
+) -> None:
     torch.manual_seed(7)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
     weights = sandbox.directory / "w.pt"
     torch.save({"state_dict": model.state_dict()}, weights)
     sandbox.script("train.py", SCRIPT)
     baseline = [sys.executable, "train.py", "3", "expected.pt", "w.pt"]
-    subprocess.run(baseline, check=True, cwd=sandbox.directory, env=sandbox.env | {"OMP_NUM_THREADS": "1"})
+    subprocess.run(
+        baseline, check=True, cwd=sandbox.directory, env=sandbox.env | {"OMP_NUM_THREADS": "1"}
+    )
 
     run = ("run", "--ring", "--job", "t", "--nproc-per-node", "2")
     sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt")
@@ -51,7 +55,14 @@ def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(san
     assert (submitted["init_from"], len(submitted["init_digest"])) == (str(weights), 32)
     weights.unlink()
     sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt")
-    actual, expected = (torch.load(sandbox.directory / name) for name in ("actual.pt", "expected.pt"))
+    actual, expected = (
+        torch.load(sandbox.directory / name) for name in ("actual.pt", "expected.pt")
+    )
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
-    assert "w.pt" in sandbox.call("run", "--job", "u", "--init-from", "w.pt", "train.py", "2", "x.pt", code=2).shown
+    assert (
+        "w.pt"
+        in sandbox.call(
+            "run", "--job", "u", "--init-from", "w.pt", "train.py", "2", "x.pt", code=2
+        ).shown
+    )

@@ -39,7 +39,10 @@ def test_best_checkpoint_is_kept_with_the_evaluated_weights(sandbox: Sandbox) ->
     flags = ("--ring", "--job", "t", "--node", "n", "--keep", "1", "--keep-best", "val_loss")
     sandbox.call("run", *flags, str(sandbox.script("train.py", SCRIPT)))
     rows = sandbox.json("checkpoints", "ls", "--job", "t")
-    assert [(row["step"], row["measured"]) for row in rows] == [(120, {"val_loss": 60.0}), (60, {"val_loss": 0.0})]
+    assert [(row["step"], row["measured"]) for row in rows] == [
+        (120, {"val_loss": 60.0}),
+        (60, {"val_loss": 0.0}),
+    ]
     weights = reknit.load(rows[1]["path"])["model"]["weight"]
     assert weights.tolist() == json.loads((sandbox.directory / "seen.json").read_text())["60"]
 
@@ -81,30 +84,49 @@ dist.destroy_process_group()
 """
 
 
-def run_restart_mode(sandbox: Sandbox, job: str, where: str, kill_at: int = 0, code: int | None = 0) -> str:
-    flags = (f"--job={job}", "--nproc-per-node=2", "--max-restarts=1", "--keep=1", "--keep-best=val_loss")
+def run_restart_mode(
+    sandbox: Sandbox, job: str, where: str, kill_at: int = 0, code: int | None = 0
+) -> str:
+    flags = (
+        f"--job={job}",
+        "--nproc-per-node=2",
+        "--max-restarts=1",
+        "--keep=1",
+        "--keep-best=val_loss",
+    )
     script = str(sandbox.script("train.py", RESTART_SCRIPT))
-    return sandbox.call("run", *flags, script, where, str(kill_at), code=code, env=sandbox.env | WITH_TORCH).shown
+    return sandbox.call(
+        "run", *flags, script, where, str(kill_at), code=code, env=sandbox.env | WITH_TORCH
+    ).shown
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["step", "epoch"])
-def test_restart_mode_keeps_the_evaluated_weights_and_resumes_exactly(sandbox: Sandbox, where: str) -> None:
+def test_restart_mode_keeps_the_evaluated_weights_and_resumes_exactly(
+    sandbox: Sandbox, where: str
+) -> None:
     """The second job resumes from the snapshot that was taken for the evaluation after step 30."""
     run_restart_mode(sandbox, "healthy", where)
-    expected = [json.loads((sandbox.directory / f"weights-{step}.json").read_text()) for step in (40, 20)]
+    expected = [
+        json.loads((sandbox.directory / f"weights-{step}.json").read_text()) for step in (40, 20)
+    ]
     shown = run_restart_mode(sandbox, "killed", where, kill_at=33)
     assert "resuming after step 30 from memory" in shown
     assert "warning: --keep-best" not in shown
     for job in ("healthy", "killed"):
         rows = sandbox.json("checkpoints", "ls", "--job", job)
-        assert [(row["step"], row["measured"]) for row in rows] == [(40, {"val_loss": 20.0}), (20, {"val_loss": 0.0})]
+        assert [(row["step"], row["measured"]) for row in rows] == [
+            (40, {"val_loss": 20.0}),
+            (20, {"val_loss": 0.0}),
+        ]
         assert [reknit.load(row["path"])["model"]["weight"].tolist() for row in rows] == expected
 
 
 @pytest.mark.slow
 def test_evaluation_is_not_attributed_to_later_weights(sandbox: Sandbox) -> None:
-    assert "--keep-best ignores a value of val_loss" in run_restart_mode(sandbox, "t", "before_epoch")
+    assert "--keep-best ignores a value of val_loss" in run_restart_mode(
+        sandbox, "t", "before_epoch"
+    )
     assert [row["measured"] for row in sandbox.json("checkpoints", "ls", "--job", "t")] == [{}]
 
 

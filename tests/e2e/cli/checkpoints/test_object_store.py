@@ -25,7 +25,8 @@ from support.servers.object_server import BUCKET, ObjectServer
 ADDRESS = f"s3://{BUCKET}/runs"
 RUN = ("run", "--ring", "--job", "t", "--checkpoint-dir", ADDRESS)
 TWO_CHUNKS = TRAINING.replace(
-    "Linear(4, 1)", "Sequential(*(torch.nn.Linear(*size) for size in ((4, 1100), (1100, 4200), (4200, 1))))"
+    "Linear(4, 1)",
+    "Sequential(*(torch.nn.Linear(*size) for size in ((4, 1100), (1100, 4200), (4200, 1))))",
 ).replace("model.weight", "model[0].bias[:1]")
 """A model of 20 MB, so that each of two workers writes one chunk."""
 
@@ -44,21 +45,30 @@ def server(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Object
         client.delete_object(Bucket=BUCKET, Key=item["Key"])
     client.delete_bucket(Bucket=BUCKET)
     server.close()
-    fsspec.get_filesystem_class("s3").clear_instance_cache()  # A cached client would keep this server's port.
+    # A cached client would keep this server's port.
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
 
 
 def uploaded() -> list[Manifest]:
     """Return the checkpoints in the store, the latest first."""
-    return [item.manifest for item in list_manifests(storage_path(ADDRESS), "t") if item.manifest is not None]
+    return [
+        item.manifest
+        for item in list_manifests(storage_path(ADDRESS), "t")
+        if item.manifest is not None
+    ]
 
 
-def test_run_is_rejected_when_the_store_denies_writes(sandbox: Sandbox, server: ObjectServer) -> None:
+def test_run_is_rejected_when_the_store_denies_writes(
+    sandbox: Sandbox, server: ObjectServer
+) -> None:
     server.refused = frozenset({"PUT"})
     assert ADDRESS in sandbox.call(*RUN, str(sandbox.script("train.py", TRAINING)), code=2).shown
     assert not (sandbox.home / "jobs" / "t").exists()
 
 
-def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: Sandbox, server: ObjectServer) -> None:
+def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
+    sandbox: Sandbox, server: ObjectServer
+) -> None:
     """Each launch stands for a new spot instance that runs the same startup script."""
     sandbox.script("train.py", TRAINING)
     sandbox.call("up")
@@ -77,7 +87,9 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: 
     assert "--resume latest" in sandbox.call(*RUN, "train.py", "401", code=2).shown
     second = sandbox.start(*RUN, "train.py", "400")
     wait_for_steps(second)
-    assert [event["checkpoint"] for event in events(sandbox, "t", "checkpoint.restored")] == [saved.checkpoint]
+    assert [event["checkpoint"] for event in events(sandbox, "t", "checkpoint.restored")] == [
+        saved.checkpoint
+    ]
 
     # The launcher must not exit before the final checkpoint is uploaded.
     server.unavailable = True
@@ -92,7 +104,9 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(sandbox: 
     assert "was used in exactly one committed step per epoch" in second.shown
 
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output([sys.executable, "train.py", "400"], cwd=sandbox.directory, env=env, text=True)
+    baseline = subprocess.check_output(
+        [sys.executable, "train.py", "400"], cwd=sandbox.directory, env=env, text=True
+    )
     assert baseline.splitlines()[-1] in second.shown
 
 
@@ -104,6 +118,8 @@ def test_nodes_without_a_shared_disk_write_one_checkpoint(sandbox: Sandbox) -> N
     poll((job / "run.json").exists, "the first node to submit the job")
     join = ("--nats", str(job / "endpoint.json"), "--secret-file", str(job / "secret"))
     elsewhere = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-b"}
-    second = sandbox.start(*RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere)
+    second = sandbox.start(
+        *RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere
+    )
     assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0), first.shown + second.shown
     assert {chunk.worker for chunk in uploaded()[0].chunks} == {"a-0", "b-0"}

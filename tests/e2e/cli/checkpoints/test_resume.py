@@ -44,17 +44,26 @@ def record(sandbox: Sandbox) -> Any:
 
 
 def manifests(sandbox: Sandbox) -> list[Manifest]:
-    return [item.manifest for item in list_manifests(sandbox.directory / "saved", "t") if item.manifest is not None]
+    return [
+        item.manifest
+        for item in list_manifests(sandbox.directory / "saved", "t")
+        if item.manifest is not None
+    ]
 
 
 def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) -> Any:
-    """Start a run, kill all of its processes, and return its record. With ``step``, give the run a checkpoint."""
+    """Start a run, kill all of its processes, and return its record.
+
+    With ``step``, give the run a checkpoint.
+    """
     wait_for_scripts(start(sandbox, *arguments, home=home))
     sandbox.clean()
     if step:
         run = record(sandbox)["run"]
         index, chunk = StoredFile(-1, 0, "", "w"), StoredFile(0, 0, "", "w")
-        manifest = Manifest(f"{run}-1", len(manifests(sandbox)) + 1, "t", run, step, index, (chunk,))
+        manifest = Manifest(
+            f"{run}-1", len(manifests(sandbox)) + 1, "t", run, step, index, (chunk,)
+        )
         (directory := sandbox.directory / "saved/t" / manifest.directory).mkdir()
         write_manifest(directory, manifest)
     return record(sandbox)
@@ -81,7 +90,10 @@ def test_resume_flag_selects_the_run(sandbox: Sandbox) -> None:
     ambiguous = rejected(sandbox, "--job", "t", "--resume", "latest", "plain.py")
     assert long["run"] in ambiguous
     assert short["run"] in ambiguous
-    assert interrupt(sandbox, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"] == long["run"]
+    assert (
+        interrupt(sandbox, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"]
+        == long["run"]
+    )
 
 
 def test_joining_node_ignores_its_own_resume_flag(sandbox: Sandbox) -> None:
@@ -89,7 +101,9 @@ def test_joining_node_ignores_its_own_resume_flag(sandbox: Sandbox) -> None:
     interrupt(sandbox, "--job", "t", "plain.py", step=5)
     for node, resume in (("a", "never"), ("b", "latest")):
         size = ("--nnodes", "1:2", "--last-call", "1")
-        wait_for_scripts(start(sandbox, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py"))
+        wait_for_scripts(
+            start(sandbox, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py")
+        )
     assert record(sandbox)["resume_run"] == ""
     for joined in events(sandbox, "t", "node.joined")[-2:]:
         variable = psutil.Process(joined["pid"]).environ()[child_process_env.AGENT]
@@ -108,10 +122,26 @@ def test_damaged_record_is_an_error_unless_resume_never_is_given(sandbox: Sandbo
     assert record(sandbox)["completed"]
 
 
-def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(sandbox: Sandbox) -> None:
-    """After the restart, the job is stopped with a spare present, which must not delay the final checkpoint."""
+def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(
+    sandbox: Sandbox,
+) -> None:
+    """After the restart, the job is stopped with a spare present, which must not delay the final
+    checkpoint.
+    """
     sandbox.script("train.py", TRAINING)
-    command = ("run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "2", "--spares", "1", "train.py")
+    command = (
+        "run",
+        "--ring",
+        "--job",
+        "t",
+        "--node",
+        "n",
+        "--nproc-per-node",
+        "2",
+        "--spares",
+        "1",
+        "train.py",
+    )
     first = sandbox.start(*command)
     wait_for_steps(first)
     poll(lambda: events(sandbox, "t", "shards.committed"), "steps in the event log")
@@ -125,7 +155,8 @@ def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoi
     assert len(events(sandbox, "t", "job.submitted")) == 1
     (restored,) = poll(lambda: events(sandbox, "t", "checkpoint.restored"), "the restart")
     assert (restored["checkpoint"], restored["step"], restored["memory"]) == ("", 0, False)
-    # The evidence varies. On a loaded machine, TCP probes find the old workers before the new agent replaces them.
+    # The evidence varies. On a loaded machine, TCP probes find the old workers before the new agent
+    # replaces them.
     worlds = events(sandbox, "t", "world.changed")
     assert {worker for world in worlds for worker in world["removed"]} == killed.keys()
     poll(lambda: len(members(sandbox, "t")) == 3, "the spare")
@@ -166,8 +197,13 @@ def test_run_resumes_with_more_epochs_and_a_different_batch_size(sandbox: Sandbo
     sandbox.script("train.py", SCHEDULED)
     run = ("run", "--ring", "--job", "t")
     sandbox.call(*run, "train.py", "2", "10")
-    resumed = sandbox.call(*run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5")
-    # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning names it.
-    assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [(str(step), "12") for step in range(24, 48)]
+    resumed = sandbox.call(
+        *run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5"
+    )
+    # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning
+    # names it.
+    assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [
+        (str(step), "12") for step in range(24, 48)
+    ]
     assert "cosine" in resumed.shown
     assert sandbox.json("ledger", "verify", "--job", "t")["ok"]

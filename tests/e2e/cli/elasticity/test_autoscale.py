@@ -1,4 +1,6 @@
-"""The autoscaler asks the provider for a node when a new worker does not fit on the existing nodes."""
+"""The autoscaler asks the provider for a node when a new worker does not fit on the existing
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +18,35 @@ def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: 
     # A worker with one thread per core fills its node.
     size = ("--nnodes", "1:2", "--threads", str(usable_cores()))
     job.node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
-    until(lambda: any(step.worker == "local-1-0" for step in job.steps()), "a second node", TIMEOUT, every=0.5)
+    until(
+        lambda: any(step.worker == "local-1-0" for step in job.steps()),
+        "a second node",
+        TIMEOUT,
+        every=0.5,
+    )
     job.wait_until_training({"a-0", "local-1-0"})
-    assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [(2, "scaling-recommended/2-workers/1")]
+    assert [(e["workers"], e["alert"]) for e in job.events("job.scaled")] == [
+        (2, "scaling-recommended/2-workers/1")
+    ]
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
     job.stop()
     job.check()
 
 
-def test_local_provider_grows_a_job_in_restart_mode_without_repeating_a_step(sandbox: Sandbox) -> None:
+def test_local_provider_grows_a_job_in_restart_mode_without_repeating_a_step(
+    sandbox: Sandbox,
+) -> None:
     job = Job(sandbox, "j", script=long_state_script())
     job.up({"REKNIT_PROVIDER": "local"})
     job.node("a", "--nnodes", "1:2", "--autoscale", "act,efficiency=0.3")
-    until_or_exit(sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 3, "a second node", 0.5)
+    until_or_exit(
+        sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 3, "a second node", 0.5
+    )
     assert [event["workers"] for event in job.events("job.scaled")] == [2]
     assert [event["nodes"] for event in job.events("monitor.nodes")] == [2]
-    assert [[member["node"] for member in world["members"]] for world in job.worlds()] == [["a"], ["a", "local-1"]]
+    assert [[member["node"] for member in world["members"]] for world in job.worlds()] == [
+        ["a"],
+        ["a", "local-1"],
+    ]
     job.stop()
     assert_each_step_ran_once(job.steps())

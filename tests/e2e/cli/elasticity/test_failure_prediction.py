@@ -37,13 +37,26 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job.up()
     for node in "ab":
         job.node(
-            node, "--ring", "--nnodes", "2", "--predict-failures", "act", env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)}
+            node,
+            "--ring",
+            "--nnodes",
+            "2",
+            "--predict-failures",
+            "act",
+            env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)},
         )
-    until_or_exit(sandbox.commands, lambda: any(step.worker == "a-1" for step in job.steps()), "the replacement")
+    until_or_exit(
+        sandbox.commands,
+        lambda: any(step.worker == "a-1" for step in job.steps()),
+        "the replacement",
+    )
     job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")
-    assert [event["code"] for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)] == [0]
+    assert [
+        event["code"]
+        for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)
+    ] == [0]
     assert job.events("ring.broken") == []
     assert all(world["planned"] for world in job.worlds()[1:])
     job.stop()
@@ -54,11 +67,24 @@ def test_leaking_rank_is_restarted_without_repeating_a_step(sandbox: Sandbox) ->
     script = long_state_script().replace("\nstate = ", "\nleaked = []\nstate = ")
     leak = "        if rank == 1 and len(leaked) == step:  # Only the first attempt leaks.\n"
     leak += "            leaked.append(b'x' * (6 << 20))\n"
-    job = Job(sandbox, "j", script=script.replace("        optimizer.step()\n", f"        optimizer.step()\n{leak}"))
+    job = Job(
+        sandbox,
+        "j",
+        script=script.replace("        optimizer.step()\n", f"        optimizer.step()\n{leak}"),
+    )
     job.up()
     for node in "ab":
-        job.node(node, "--nnodes", "2", "--predict-failures", "act", env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)})
-    until_or_exit(sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 4, "the restart", 0.5)
+        job.node(
+            node,
+            "--nnodes",
+            "2",
+            "--predict-failures",
+            "act",
+            env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)},
+        )
+    until_or_exit(
+        sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 4, "the restart", 0.5
+    )
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("b-0", True, "memory-low/b-0/1")
     assert [(world["planned"], world["restarts"]) for world in job.worlds()[1:]] == [(True, 0)]

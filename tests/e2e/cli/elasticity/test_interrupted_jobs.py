@@ -13,10 +13,14 @@ from support.timeouts import TIMEOUT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
 SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")
-"""Without ``Job.go``, 60 epochs take over two minutes, so the run does not complete before it is interrupted."""
+"""Without ``Job.go``, 60 epochs take over two minutes, so the run does not complete before it is
+interrupted.
+"""
 
 
-def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(sandbox: Sandbox) -> None:
+def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
+    sandbox: Sandbox,
+) -> None:
     job = Job(sandbox, "j", script=SLOW_SCRIPT, epochs=60)
     job.up()
     for node in "abc":
@@ -26,7 +30,11 @@ def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(s
     def is_gone(worker: str) -> bool:
         status = sandbox.json("status", "--job", "j")
         states = {row["worker"]: row["state"] for row in status["workers"]}
-        return worker not in status["world"]["members"] and states[worker] in {"lost", "dead", "finished"}
+        return worker not in status["world"]["members"] and states[worker] in {
+            "lost",
+            "dead",
+            "finished",
+        }
 
     job.launchers.pop("c").process.kill()
     poll(lambda: is_gone("c-0"), "the worker of the killed launcher to be reported as lost")

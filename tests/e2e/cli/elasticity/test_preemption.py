@@ -7,7 +7,15 @@ import os
 import signal
 
 from support.launchers import Sandbox
-from support.runs.probes import TRAINING, events, latest_checkpoint_step, members, poll, steps_done, wait_for_steps
+from support.runs.probes import (
+    TRAINING,
+    events,
+    latest_checkpoint_step,
+    members,
+    poll,
+    steps_done,
+    wait_for_steps,
+)
 from support.servers.metadata_service import MetadataService
 from support.timeouts import TIMEOUT
 
@@ -44,7 +52,13 @@ def test_notice_drains_the_node_and_the_last_node_saves(sandbox: Sandbox) -> Non
 def test_job_saves_when_all_of_its_processes_receive_sigterm(sandbox: Sandbox) -> None:
     """Slurm also signals the services and the broker: https://slurm.schedmd.com/scancel.html."""
     run = sandbox.start(
-        "run", "--ring", "--job", "j", "--nproc-per-node", "2", str(sandbox.script("train.py", TRAINING))
+        "run",
+        "--ring",
+        "--job",
+        "j",
+        "--nproc-per-node",
+        "2",
+        str(sandbox.script("train.py", TRAINING)),
     )
     wait_for_steps(run, 5)
     for pid in sandbox.processes():

@@ -1,4 +1,6 @@
-"""A node whose workers fail repeatedly is quarantined, unless the job cannot continue without it."""
+"""A node whose workers fail repeatedly is quarantined, unless the job cannot continue without
+it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ FAULTY = TRAINING.replace(
 
 
 def quarantine_node_b(sandbox: Sandbox) -> dict[str, Any]:
-    """Start nodes a and b, make three workers of b fail, and return the ``node.quarantined`` event."""
+    """Start nodes a and b, make three workers of b fail, and return the ``node.quarantined``
+    event.
+    """
     sandbox.script("train.py", FAULTY)
     command = ("run", "--ring", "--job", "t", "--nnodes", "2", "--max-restarts", "50")
     _, second = (sandbox.start(*command, "--node", node, "train.py") for node in "ab")
@@ -41,7 +45,11 @@ def admission_time(sandbox: Sandbox, quarantine: dict[str, Any]) -> float:
             for w in events(sandbox, "t", "world.changed")
             if w["seq"] > quarantine["seq"] and w["status"] == "running"
         ]
-        return [world["time"] for world in worlds if any(member["node"] == "b" for member in world["members"])]
+        return [
+            world["time"]
+            for world in worlds
+            if any(member["node"] == "b" for member in world["members"])
+        ]
 
     first, *_ = until(admissions, "node b to be admitted", TIMEOUT, every=1.0)
     wait_for_steps(sandbox.commands[1], 5)

@@ -1,4 +1,6 @@
-"""Tests for the service runner, which applies a reducer to the event log, in process and in subprocesses."""
+"""Tests for the service runner, which applies a reducer to the event log, in process and in
+subprocesses.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,24 @@ import pytest
 from reknit import telemetry
 from reknit.bus.bus import Bus, Received
 from reknit.bus.service_runner.reducer_types import TraceStart
-from reknit.bus.service_runner.service import Decision, Disconnected, Publication, ReducerInput, Runner, Service, Tick
+from reknit.bus.service_runner.service import (
+    Decision,
+    Disconnected,
+    Publication,
+    ReducerInput,
+    Runner,
+    Service,
+    Tick,
+)
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
-from reknit.events import JobFinished, JobScaled, JobSubmitted, NodeHeartbeat, TargetsSet, WorldChanged
+from reknit.events import (
+    JobFinished,
+    JobScaled,
+    JobSubmitted,
+    NodeHeartbeat,
+    TargetsSet,
+    WorldChanged,
+)
 from support.buses import Broker, joined, numbered, numbers, until
 
 
@@ -35,7 +52,10 @@ class Counted:
 
 
 def count(state: Counted, item: ReducerInput) -> Decision[Counted]:
-    """Publish the next missing membership change on each tick. Like all reducers, this is level-triggered."""
+    """Publish the next missing membership change on each tick.
+
+    Like all reducers, this is level-triggered.
+    """
     event = item.event
     if isinstance(event, JobScaled):
         if event.workers == 13:
@@ -68,7 +88,9 @@ asyncio.run(run_service(Service(name="membership", about="counts", initial=first
 
 def start_service(endpoint: Endpoint, **env: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-c", _SERVICE], env={**os.environ, ENDPOINT: to_env(endpoint), **env}, stderr=subprocess.PIPE
+        [sys.executable, "-c", _SERVICE],
+        env={**os.environ, ENDPOINT: to_env(endpoint), **env},
+        stderr=subprocess.PIPE,
     )
 
 
@@ -80,7 +102,9 @@ async def running(
 ) -> AsyncIterator[Runner[Any]]:
     """Run a service runner in this process and stop it on exit."""
     bus = await Bus.connect(endpoint, source="service")
-    service = Service(name="service", about="", initial=lambda job: (), decide=decide, **{"tick": 0.02, **more})
+    service = Service(
+        name="service", about="", initial=lambda job: (), decide=decide, **{"tick": 0.02, **more}
+    )
     runner: Runner[Any] = Runner(service, bus)
     ended = asyncio.Event()
     task = asyncio.create_task(runner.run(ended))
@@ -106,7 +130,9 @@ def generations(received: list[Received]) -> list[int]:
 
 
 @pytest.mark.slow
-async def test_decisions_are_published_once_across_service_and_broker_restarts(broker: Broker) -> None:
+async def test_decisions_are_published_once_across_service_and_broker_restarts(
+    broker: Broker,
+) -> None:
     """Each decision is published exactly once, no matter when a service is killed."""
     services = [start_service(broker.endpoint) for _ in range(2)]
     try:
@@ -131,7 +157,9 @@ async def test_decisions_are_published_once_across_service_and_broker_restarts(b
             broker.kill()
             bus.post("j", numbered(200))
             broker.start()
-            await until(lambda: len(generations(received)) == 21, "the generation after the broker restart")
+            await until(
+                lambda: len(generations(received)) == 21, "the generation after the broker restart"
+            )
             assert generations(received) == list(range(1, 22))
             assert received == await bus.backlog()
             services[2].send_signal(signal.SIGTERM)
@@ -156,7 +184,9 @@ async def test_reducer_error_in_one_job_does_not_stop_service(endpoint: Endpoint
             assert reply["errors"] == 1
             assert reply["jobs"] == ["bad", "good"]
             await bus.publish("bad", numbered(14))
-            await until(lambda: len(generations(received)) == 2, "the failing job's membership change")
+            await until(
+                lambda: len(generations(received)) == 2, "the failing job's membership change"
+            )
     finally:
         service.terminate()
         _, err = service.communicate(timeout=30)
@@ -169,7 +199,9 @@ async def test_reducer_error_in_one_job_does_not_stop_service(endpoint: Endpoint
 
 def test_missing_endpoint_is_reported() -> None:
     env = {k: v for k, v in os.environ.items() if k != ENDPOINT}
-    done = subprocess.run([sys.executable, "-c", _SERVICE], env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", _SERVICE], env=env, capture_output=True, text=True, check=False
+    )
     assert done.returncode != 0
     assert f"{ENDPOINT} is not set" in done.stderr
 
@@ -193,7 +225,9 @@ async def test_replay_is_not_live_and_publishes_nothing(endpoint: Endpoint) -> N
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:
         inputs.append(item)
         if isinstance(item.event, JobScaled):
-            return Decision(state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),))
+            return Decision(
+                state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),)
+            )
         return Decision(state)
 
     async with joined(endpoint) as bus:
@@ -202,7 +236,9 @@ async def test_replay_is_not_live_and_publishes_nothing(endpoint: Endpoint) -> N
         async with running(endpoint, reducer):
             replayed = [t for t in inputs if not isinstance(t.event, Tick)]
             assert [t.live for t in replayed] == [False] * 3
-            assert [(t.seq, t.id, t.source) for t in replayed] == [(n + 1, f"n{n}", "test") for n in range(3)]
+            assert [(t.seq, t.id, t.source) for t in replayed] == [
+                (n + 1, f"n{n}", "test") for n in range(3)
+            ]
             await until(lambda: any(isinstance(t.event, Tick) for t in inputs), "a tick")
             assert all(t.live for t in inputs if isinstance(t.event, Tick))
             assert len(await bus.backlog()) == 3
@@ -223,7 +259,9 @@ async def test_pending_publication_is_not_queued_twice(broker: Broker) -> None:
             return Decision("done")
         if isinstance(item.event, Tick) and state != "done":
             attempts.append(1)
-            return Decision(state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),))
+            return Decision(
+                state, (Publication(WorldChanged(generation=1, run="r", status="running"), id="w"),)
+            )
         return Decision(state)
 
     async with joined(broker.endpoint) as bus:
@@ -238,13 +276,20 @@ async def test_pending_publication_is_not_queued_twice(broker: Broker) -> None:
 
 
 async def test_expired_publications_are_dropped_after_outage(broker: Broker) -> None:
-    """A publication also expires while it is queued behind others. One without a deadline is always published."""
+    """A publication also expires while it is queued behind others.
+
+    One without a deadline is always published.
+    """
 
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:
         if not isinstance(item.event, JobScaled):
             return Decision(state)
-        now = Publication(WorldChanged(generation=1, run="r", status="running"), id="now", within=0.3)
-        behind = Publication(WorldChanged(generation=2, run="r", status="running"), id="behind", within=0.2)
+        now = Publication(
+            WorldChanged(generation=1, run="r", status="running"), id="now", within=0.3
+        )
+        behind = Publication(
+            WorldChanged(generation=2, run="r", status="running"), id="behind", within=0.2
+        )
         return Decision(state, (now, behind, Publication(TargetsSet(run="r"), id="always")))
 
     async with joined(broker.endpoint) as bus, running(broker.endpoint, reducer) as runner:
@@ -267,7 +312,10 @@ async def test_reducer_receives_heartbeats_and_disconnects(endpoint: Endpoint) -
         inputs.append(item)
         return Decision(state)
 
-    async with joined(endpoint) as bus, running(endpoint, reducer, heartbeats=True, disconnects=True):
+    async with (
+        joined(endpoint) as bus,
+        running(endpoint, reducer, heartbeats=True, disconnects=True),
+    ):
         await bus.publish("j", numbered(1))
         await bus.publish("k", numbered(1))
         heartbeat = NodeHeartbeat(node="n1")
@@ -280,7 +328,9 @@ async def test_reducer_receives_heartbeats_and_disconnects(endpoint: Endpoint) -
             await asyncio.sleep(0.02)
 
         def notified_jobs() -> set[str]:
-            return {t.job for t in inputs if isinstance(t.event, Disconnected) and t.event.name == "w7"}
+            return {
+                t.job for t in inputs if isinstance(t.event, Disconnected) and t.event.name == "w7"
+            }
 
         while notified_jobs() != {"j", "k"}:
             other = await Bus.connect(endpoint, source="w7")
@@ -290,12 +340,16 @@ async def test_reducer_receives_heartbeats_and_disconnects(endpoint: Endpoint) -
         assert client in {t.event.client_id for t in inputs if isinstance(t.event, Disconnected)}
 
 
-async def test_quiet_job_receives_neither_ticks_nor_heartbeats_until_an_event_needs_them(endpoint: Endpoint) -> None:
+async def test_quiet_job_receives_neither_ticks_nor_heartbeats_until_an_event_needs_them(
+    endpoint: Endpoint,
+) -> None:
     def record(seen: tuple[type, ...], item: ReducerInput) -> Decision[tuple[type, ...]]:
         return Decision((*seen, type(item.event)))
 
     async with (
-        running(endpoint, record, heartbeats=True, is_quiet=lambda seen: JobScaled not in seen) as runner,
+        running(
+            endpoint, record, heartbeats=True, is_quiet=lambda seen: JobScaled not in seen
+        ) as runner,
         joined(endpoint) as bus,
     ):
         await bus.send_heartbeat("j", NodeHeartbeat(node="n"))
@@ -316,7 +370,10 @@ async def test_quiet_job_receives_ticks_at_the_quiet_interval(endpoint: Endpoint
         inputs.append(item.event)
         return Decision(state)
 
-    async with running(endpoint, record, tick=3600, quiet_tick=0.02, is_quiet=lambda _: True), joined(endpoint) as bus:
+    async with (
+        running(endpoint, record, tick=3600, quiet_tick=0.02, is_quiet=lambda _: True),
+        joined(endpoint) as bus,
+    ):
         await bus.publish("j", numbered(1))
         await until(lambda: sum(isinstance(one, Tick) for one in inputs) >= 3, "ticks")
 
@@ -331,7 +388,11 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:
         if isinstance(item.event, JobScaled):
             state = (*state, item.event.workers)
-        return Decision(state, do=tuple(Write(n) for n in state)) if len(done) < 30 else Decision(state)
+        return (
+            Decision(state, do=tuple(Write(n) for n in state))
+            if len(done) < 30
+            else Decision(state)
+        )
 
     async def act(bus: Bus, job: str, action: Write) -> None:
         await asyncio.sleep(0.01)
@@ -347,7 +408,9 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
         assert {number for _, number in done} == {1, 2, 3}
 
 
-async def test_finished_job_stops_receiving_ticks(endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finished_job_stops_receiving_ticks(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("reknit.bus.service_runner.service._TICKS_AFTER_END", 0.1)
     ticks: list[str] = []
 
@@ -369,7 +432,9 @@ async def test_finished_job_stops_receiving_ticks(endpoint: Endpoint, monkeypatc
         assert set(ticks) == {"runs"}
 
 
-async def test_publication_creates_spans_only_when_it_starts_trace(broker: Broker, tmp_path: Path) -> None:
+async def test_publication_creates_spans_only_when_it_starts_trace(
+    broker: Broker, tmp_path: Path
+) -> None:
     service = start_service(broker.endpoint, **{telemetry.TRACE_DIR: str(tmp_path)})
     try:
         async with joined(broker.endpoint) as bus:
@@ -383,9 +448,19 @@ async def test_publication_creates_spans_only_when_it_starts_trace(broker: Broke
             (file,) = tmp_path.glob("reknit-membership-*.jsonl")
             await until(lambda: file.read_text().count("\n") == 2, "root and span")
             root, span = map(json.loads, file.read_text().splitlines())
-            assert (root["name"], root["parent"], root["reason"]) == ("world.even", "", "even generation")
-            assert (span["name"], span["trace"], span["parent"]) == ("membership.decide", root["trace"], root["span"])
-            first_trace, second_trace = (r.trace for r in received if isinstance(r.event, WorldChanged))
+            assert (root["name"], root["parent"], root["reason"]) == (
+                "world.even",
+                "",
+                "even generation",
+            )
+            assert (span["name"], span["trace"], span["parent"]) == (
+                "membership.decide",
+                root["trace"],
+                root["span"],
+            )
+            first_trace, second_trace = (
+                r.trace for r in received if isinstance(r.event, WorldChanged)
+            )
             assert first_trace == ""
             assert second_trace.startswith(f"00-{root['trace']}-{root['span']}-")
             assert span["attributes"]["reknit.reason"] == "event 2 was received"

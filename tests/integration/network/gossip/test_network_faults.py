@@ -39,7 +39,14 @@ class GossipCluster:
 
     def start(self, name: str, *seeds: str) -> None:
         host = self.hosts.add(name)
-        command = [sys.executable, "-m", "support.membership.gossip_node", name, host.address, *seeds]
+        command = [
+            sys.executable,
+            "-m",
+            "support.membership.gossip_node",
+            name,
+            host.address,
+            *seeds,
+        ]
         process = subprocess.Popen(
             [*host.wrap, *command],
             stdin=subprocess.PIPE,
@@ -60,7 +67,9 @@ class GossipCluster:
             process.wait()
 
     def wait_for_rounds(self, rounds: int, invariant: Callable[[], bool] = lambda: True) -> None:
-        """Wait until every process has sent more rounds of pings, and check the invariant meanwhile."""
+        """Wait until every process has sent more rounds of pings, and check the invariant
+        meanwhile.
+        """
         targets = {name: self.reports[name]["rounds"] + rounds for name in NAMES}
 
         def done() -> bool:
@@ -72,13 +81,17 @@ class GossipCluster:
     def unreachable(self, *, ignoring: str = "") -> set[str]:
         """Return the nodes that the membership service would consider unreachable."""
         reports = {
-            name: one["silent"] for name, one in self.reports.items() if name != ignoring and not one["isolated"]
+            name: one["silent"]
+            for name, one in self.reports.items()
+            if name != ignoring and not one["isolated"]
         }
         return set(aggregate_reports(reports, observers(NAMES, FAST), FAST).out)
 
     def agrees(self, names: Collection[str] = tuple(NAMES)) -> bool:
         """Return whether these nodes consider exactly each other alive."""
-        return all(name in self.reports and self.reports[name]["alive"] == sorted(names) for name in names)
+        return all(
+            name in self.reports and self.reports[name]["alive"] == sorted(names) for name in names
+        )
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +106,10 @@ def cluster() -> Iterator[GossipCluster]:
             until(cluster.agrees, "all nodes know each other")
             cluster.wait_for_rounds(DETECTION_ROUNDS)
             until(
-                lambda: not any(one["silent"] or one["isolated"] for one in cluster.reports.values()), "all nodes reply"
+                lambda: (
+                    not any(one["silent"] or one["isolated"] for one in cluster.reports.values())
+                ),
+                "all nodes reply",
             )
             yield cluster
         finally:
@@ -101,7 +117,9 @@ def cluster() -> Iterator[GossipCluster]:
 
 
 def test_cut_link_makes_no_node_unreachable(cluster: GossipCluster) -> None:
-    subject = next(name for name, watchers in observers(NAMES, FAST).items() if watchers.count("h1") == 1)
+    subject = next(
+        name for name, watchers in observers(NAMES, FAST).items() if watchers.count("h1") == 1
+    )
     path = cluster.hosts.hosts["h1"], cluster.hosts.hosts[subject]
     cluster.hosts.cut(*path)
     until(lambda: subject in cluster.reports["h1"]["silent"], "the observer reports its subject")

@@ -38,7 +38,9 @@ async def start_nodes(size: int, preset: Preset) -> dict[str, GossipTransport]:
 
 
 def agree(nodes: dict[str, GossipTransport]) -> bool:
-    return all(n.core is not None and set(n.core.view.names()) == set(nodes) for n in nodes.values())
+    return all(
+        n.core is not None and set(n.core.view.names()) == set(nodes) for n in nodes.values()
+    )
 
 
 def abort(node: GossipTransport) -> None:
@@ -52,7 +54,8 @@ def abort(node: GossipTransport) -> None:
 
 @pytest.mark.slow
 def test_nodes_discover_each_other_and_remove_failed_nodes() -> None:
-    # A node suspends its timeouts while its timers are late, so the nodes must not saturate their common thread.
+    # A node suspends its timeouts while its timers are late, so the nodes must not saturate their
+    # common thread.
     size = 20
 
     async def scenario() -> None:
@@ -60,7 +63,8 @@ def test_nodes_discover_each_other_and_remove_failed_nodes() -> None:
         try:
             await until(lambda: agree(nodes), "all nodes know each other")
             watched = observers(nodes, FAST)
-            await asyncio.sleep(2 * FAST.silence)  # Give recently added nodes time to reply to their observers.
+            # Give recently added nodes time to reply to their observers.
+            await asyncio.sleep(2 * FAST.silence)
             lost = {f"n{i}" for i in range(3, size, 10)}
             for name in lost:
                 abort(nodes.pop(name))

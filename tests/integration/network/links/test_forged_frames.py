@@ -1,4 +1,6 @@
-"""Tests that frames violating the protocol are rejected and discarded at every position in the ring."""
+"""Tests that frames violating the protocol are rejected and discarded at every position in the
+ring.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,14 @@ def listener():
 
 
 def hello(**other) -> Hello:
-    values = {"job": "job", "purpose": "ring", "generation": 3, "worker": "a", "incarnation": 1, "to": "b"} | other
+    values = {
+        "job": "job",
+        "purpose": "ring",
+        "generation": 3,
+        "worker": "a",
+        "incarnation": 1,
+        "to": "b",
+    } | other
     return Hello(**values)
 
 
@@ -58,7 +65,9 @@ def test_invalid_hello_is_rejected_with_reason(listener, claim, secret, oldest, 
 
 
 def test_handshake_cannot_be_replayed(listener):
-    """A recorded handshake is rejected, because the listener uses a new nonce for each connection."""
+    """A recorded handshake is rejected, because the listener uses a new nonce for each
+    connection.
+    """
     sent = []
 
     class Recording:
@@ -133,7 +142,8 @@ def test_frames_arrive_in_order_despite_partial_writes(pair):
             header = right.receive_header()
             received.append((header.piece, right.receive_payload(header)))
 
-    for i, p in enumerate(payloads[:30]):  # The receiver is not reading yet, so the sender thread must take over.
+    # The receiver is not reading yet, so the sender thread must take over.
+    for i, p in enumerate(payloads[:30]):
         left.send(Kind.REDUCE, 9, i, 1, p)
     thread = threading.Thread(target=read)
     thread.start()
@@ -205,7 +215,8 @@ def test_connect_fails_on_closed_port_and_waits_on_unresponsive_port():
     with pytest.raises(LinkBroken, match="REFUSED") as refused:
         connect_next(f"127.0.0.1:{port}", hello(), "secret", lambda: None, lambda: False)
     assert refused.value.unmade
-    with socket.create_server(("127.0.0.1", 0)) as server:  # The kernel accepts the connection, but nothing replies.
+    # The kernel accepts the connection, but nothing replies.
+    with socket.create_server(("127.0.0.1", 0)) as server:
         looks = iter(range(3))
         with pytest.raises(MembershipChangedError):
             connect_next(
@@ -237,7 +248,9 @@ def test_short_payload_with_flipped_bit_is_rejected(pair, size):
     left, right = pair()
     payload = bytearray(range(256)) * 64
     payload = payload[:size]
-    header = frames.Header(Kind.TOKEN, 5, 0, 1, 0, size, check=frames.payload_checksum(memoryview(payload))).pack()
+    header = frames.Header(
+        Kind.TOKEN, 5, 0, 1, 0, size, check=frames.payload_checksum(memoryview(payload))
+    ).pack()
     payload[size // 2] ^= 4
     left._sock.sendall(header + payload)
     with pytest.raises(LinkBroken, match="corrupted"):
@@ -261,7 +274,9 @@ def test_link_works_with_descriptors_above_1024(listener):
 def test_concurrent_close_closes_descriptors_once(pair, monkeypatch):
     closed: list[int] = []
     real_close = os.close
-    monkeypatch.setattr(os, "close", lambda fd: (closed.append(fd), time.sleep(0.01), real_close(fd)))
+    monkeypatch.setattr(
+        os, "close", lambda fd: (closed.append(fd), time.sleep(0.01), real_close(fd))
+    )
     for link in pair():
         threads = [threading.Thread(target=link.close) for _ in range(4)]
         for thread in threads:

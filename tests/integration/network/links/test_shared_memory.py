@@ -21,7 +21,15 @@ from reknit.network.links.frames import Header, Kind
 from reknit.network.links.link import LinkBroken
 from reknit.network.links.listener import Listener
 from reknit.network.links.peer_authentication import Hello
-from reknit.network.links.shared_memory import CHUNK, CHUNKS, MIN_PAYLOAD, HandoffSocket, Incoming, Offer, Outgoing
+from reknit.network.links.shared_memory import (
+    CHUNK,
+    CHUNKS,
+    MIN_PAYLOAD,
+    HandoffSocket,
+    Incoming,
+    Offer,
+    Outgoing,
+)
 from support.ring.links import GENERATION, linked
 from support.ring.rings import wait_until
 
@@ -51,7 +59,8 @@ def test_chunk_is_not_overwritten_before_release(ends):
     for number in range(CHUNKS):  # Receive every chunk without releasing any.
         assert right.receive_header().piece == number
         held.append(right.payload(np.empty(CHUNK, np.uint8)))
-        right._incoming._next = (right._incoming._next + 1) % CHUNKS  # Advance without releasing the chunk.
+        # Advance without releasing the chunk.
+        right._incoming._next = (right._incoming._next + 1) % CHUNKS
     assert left.done == CHUNKS
     assert [bytes(view) for view in held] == sent[:CHUNKS]
     for _ in range(CHUNKS):
@@ -120,7 +129,8 @@ def test_sender_waiting_for_chunks_detects_closed_peer(end):
         left._sender.join(10)
         assert not left._sender.is_alive()
     else:
-        if end == "kill-peer":  # Simulate a killed process, whose unread data causes a connection reset.
+        # Simulate a killed process, whose unread data causes a connection reset.
+        if end == "kill-peer":
             right._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
             right._sock.close()
         right.close()
@@ -204,7 +214,11 @@ def test_handoff_socket_discards_garbage_without_blocking_or_leaking():
     before = descriptors()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as noise:
         noise.connect(f"\0{handoff.name}")
-        for payload, fds in ((b"", []), (b"x" * 99, []), (secrets.token_bytes(16), [0, 1, 2, 0, 1])):
+        for payload, fds in (
+            (b"", []),
+            (b"x" * 99, []),
+            (secrets.token_bytes(16), [0, 1, 2, 0, 1]),
+        ):
             socket.send_fds(noise, [payload], fds)
         offer = Offer()
         token = offer(handoff.name)
@@ -251,13 +265,19 @@ print(Offer()(sys.argv[1]).hex() or "unreachable")
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="no unshare")
 @pytest.mark.parametrize("apart", [False, True])
 def test_handoff_socket_is_reachable_only_within_its_network_namespace(apart):
-    """Two namespaces count as two hosts, so shared memory must not bypass the network between them."""
+    """Two namespaces count as two hosts, so shared memory must not bypass the network between
+    them.
+    """
     namespace = ["unshare", "--user", "--map-root-user", "--net"] if apart else []
     if apart and subprocess.run([*namespace, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no network namespaces here")
     handoff = HandoffSocket()
     output = subprocess.run(
-        [*namespace, sys.executable, "-c", _OFFER, handoff.name], capture_output=True, text=True, check=True, timeout=60
+        [*namespace, sys.executable, "-c", _OFFER, handoff.name],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
     ).stdout.strip()
     assert (output == "unreachable") == apart
     if not apart:

@@ -1,4 +1,7 @@
-"""Workers on threads all-reduce through real servers. The reference is a plain loop over the slots."""
+"""Workers on threads all-reduce through real servers.
+
+The reference is a plain loop over the slots.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +40,14 @@ SLOTS, BLOCK_SIZE = 12, 4
 class Cluster:
     """Workers on the given nodes, and their servers."""
 
-    def __init__(self, stack: contextlib.ExitStack, nodes: str, dtype: Dtype, method: ReductionMethod) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, nodes: str, dtype: Dtype, method: ReductionMethod
+    ) -> None:
         self._stack = stack
-        sections = Section(dtype, 0, 300_000, gradients=True), Section("f8", 300_000, 300_080, gradients=True)
+        sections = (
+            Section(dtype, 0, 300_000, gradients=True),
+            Section("f8", 300_000, 300_080, gradients=True),
+        )
         self.shape = Shape((*sections, Section("f8", 300_080, 300_104)))
         self.names = [f"w{rank}" for rank in range(len(nodes))]
         self.servers: dict[str, ReductionServer] = {}
@@ -49,20 +57,30 @@ class Cluster:
         self.pools, self.transports = [], []
         for name, node in zip(self.names, nodes, strict=True):
             identity = {"job": "j", "run": "r", "node": node, "worker": name, "secret": "secret"}
-            context = WorkerContext(endpoint=Endpoint(url=""), incarnation=1, reduction=method, **identity)
+            context = WorkerContext(
+                endpoint=Endpoint(url=""), incarnation=1, reduction=method, **identity
+            )
             self.pools.append(ServerPool(context))
-            transport = ServerTransport(ServerExchange(context, self.pools[-1], self.selected.append), lambda: False)
+            transport = ServerTransport(
+                ServerExchange(context, self.pools[-1], self.selected.append), lambda: False
+            )
             self.transports.append(stack.enter_context(contextlib.closing(transport)))
         self.connect()
 
     def ranges(self, owned: Sequence[int]) -> tuple[Range, ...]:
         bounds = itertools.pairwise(itertools.accumulate(owned, initial=0))
-        return tuple(Range(worker=w, first=a, end=b) for w, (a, b) in zip(self.names, bounds, strict=True) if b > a)
+        return tuple(
+            Range(worker=w, first=a, end=b)
+            for w, (a, b) in zip(self.names, bounds, strict=True)
+            if b > a
+        )
 
     def connect(self) -> None:
         pairs = [pair() for _ in self.names]
         self.following = [Link(sock, "next", 1, lambda: None) for sock, _ in pairs]
-        self.previous = [Link(sock, "previous", 1, lambda: None) for _, sock in (pairs[-1], *pairs[:-1])]
+        self.previous = [
+            Link(sock, "previous", 1, lambda: None) for _, sock in (pairs[-1], *pairs[:-1])
+        ]
         for link in (*self.following, *self.previous):
             self._stack.callback(link.close)
 
@@ -74,25 +92,44 @@ class Cluster:
                 worker.on_event(ReductionServerJoined(run="r", server=name, address=server.address))
 
     def settle_on(self, *names: str) -> None:
-        """Reduce until the workers use exactly these servers, and check that each of them carries chunks."""
-        until(lambda: all(worker.usable().keys() == set(names) for worker in self.pools), "the connections")
+        """Reduce until the workers use exactly these servers, and check that each of them carries
+        chunks.
+        """
+        until(
+            lambda: all(worker.usable().keys() == set(names) for worker in self.pools),
+            "the connections",
+        )
         self.reduce()  # Its control message tells all workers about the change.
         before = {name: self.servers[name].counters.chunks for name in names}
         self.reduce()
         assert self.selected[-1].shares.keys() == set(names)
-        until(lambda: all(self.servers[name].counters.chunks > before[name] for name in names), "chunks on all servers")
+        until(
+            lambda: all(self.servers[name].counters.chunks > before[name] for name in names),
+            "chunks on all servers",
+        )
 
     def slot(self, number: int) -> Buffer:
         generator = torch.Generator().manual_seed(100 * self.step + number)
-        parts = [(DTYPES[section.dtype], section.end - section.start) for section in self.shape.sections]
-        values = [torch.randn(size // dtype.itemsize, generator=generator).to(dtype) for dtype, size in parts]
+        parts = [
+            (DTYPES[section.dtype], section.end - section.start) for section in self.shape.sections
+        ]
+        values = [
+            torch.randn(size // dtype.itemsize, generator=generator).to(dtype)
+            for dtype, size in parts
+        ]
         return torch.cat([part.view(torch.uint8) for part in values]).numpy()
 
     def plain_sum(self, slots: Sequence[Buffer]) -> Buffer:
         parts = []
         for section in self.shape.sections:
-            terms = [torch.from_numpy(slot[section.start : section.end]).view(DTYPES[section.dtype]) for slot in slots]
-            blocks = [functools.reduce(torch.add, terms[n : n + BLOCK_SIZE]) for n in range(0, len(terms), BLOCK_SIZE)]
+            terms = [
+                torch.from_numpy(slot[section.start : section.end]).view(DTYPES[section.dtype])
+                for slot in slots
+            ]
+            blocks = [
+                functools.reduce(torch.add, terms[n : n + BLOCK_SIZE])
+                for n in range(0, len(terms), BLOCK_SIZE)
+            ]
             parts.append(functools.reduce(torch.add, blocks).view(torch.uint8))
         return torch.cat(parts).numpy()
 
@@ -100,7 +137,9 @@ class Cluster:
         """All-reduce one step, and check every worker's result and rolling hash."""
         slots = [self.slot(number) for number in range(self.used)]
         with ThreadPoolExecutor(len(self.names)) as threads:
-            results = list(threads.map(functools.partial(self._reduce_on, slots), range(len(self.names))))
+            results = list(
+                threads.map(functools.partial(self._reduce_on, slots), range(len(self.names)))
+            )
         expected = self.plain_sum(slots)
         self.chain = flat_layout.rolling_hash(self.chain, self.shape, expected)
         for result, chain in results:
@@ -110,7 +149,10 @@ class Cluster:
 
     def _reduce_on(self, slots: Sequence[Buffer], rank: int) -> tuple[Buffer, int]:
         where = route(self.names, self.owners, self.names[rank])
-        own = [SlotSum(n, n + 1, slots[n]) for n in range(where.before, min(where.before + where.own, self.used))]
+        own = [
+            SlotSum(n, n + 1, slots[n])
+            for n in range(where.before, min(where.before + where.own, self.used))
+        ]
         work = Reduction(
             step=self.step,
             slots=SLOTS,
@@ -122,7 +164,9 @@ class Cluster:
             own=lambda: own,
             blocks=Blocks(BLOCK_SIZE, self.used),
             requests=lambda: StepRequests(chain=self.chain),
-            decide=lambda requests: StepDecision(self.next_owners, chain=requests.chain, servers=requests.servers),
+            decide=lambda requests: StepDecision(
+                self.next_owners, chain=requests.chain, servers=requests.servers
+            ),
         )
         try:
             _, chain = self.transports[rank].reduce(work)
@@ -139,7 +183,9 @@ MakeCluster = Callable[..., Cluster]
 def make_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeCluster]:
     # With equal bandwidths every server gets chunks, however the threads are scheduled.
     measure = ServerExchange._measure
-    monkeypatch.setattr(ServerExchange, "_measure", lambda self, probe: 1e9 if measure(self, probe) else 0.0)
+    monkeypatch.setattr(
+        ServerExchange, "_measure", lambda self, probe: 1e9 if measure(self, probe) else 0.0
+    )
     monkeypatch.setattr(exchange, "_PROBE_BYTES", exchange._PROBE_BYTES[:1])
     monkeypatch.setattr(pool, "SILENCE", 60.0)
     with contextlib.ExitStack() as stack:
@@ -163,20 +209,32 @@ def in_mid_upload(fault: Callable[[], object]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("nodes", "dtype"), [("abcd", "f4"), ("abba", "bf16"), ("aaab", "f4")])
-def test_sum_is_canonical_for_any_owners(make_cluster: MakeCluster, nodes: str, dtype: Dtype) -> None:
+def test_sum_is_canonical_for_any_owners(
+    make_cluster: MakeCluster, nodes: str, dtype: Dtype
+) -> None:
     cluster = make_cluster(nodes, dtype)
     cluster.add("x", "y")
     cluster.settle_on("x", "y")
-    for owned, used in (([1, 6, 0, 5], 12), ([0, 5, 6, 1], 10), ([0, 0, 12, 0], 12), ([3, 3, 3, 3], 2)):
+    for owned, used in (
+        ([1, 6, 0, 5], 12),
+        ([0, 5, 6, 1], 10),
+        ([0, 0, 12, 0], 12),
+        ([3, 3, 3, 3], 2),
+    ):
         cluster.next_owners = cluster.ranges(owned)
         cluster.reduce()
         cluster.used = used
         cluster.reduce()
-    until(lambda: all(server.counters.rounds == 9 for server in cluster.servers.values()), "all steps on the servers")
+    until(
+        lambda: all(server.counters.rounds == 9 for server in cluster.servers.values()),
+        "all steps on the servers",
+    )
 
 
 @pytest.mark.parametrize("nodes", ["abc", "abb"])
-def test_step_completes_when_servers_fail_during_the_transfer(make_cluster: MakeCluster, nodes: str) -> None:
+def test_step_completes_when_servers_fail_during_the_transfer(
+    make_cluster: MakeCluster, nodes: str
+) -> None:
     cluster = make_cluster(nodes)
     cluster.add("x", "y", "z")
     cluster.settle_on("x", "y", "z")
@@ -205,7 +263,9 @@ def test_draining_server_is_released_without_a_failed_round(make_cluster: MakeCl
     assert cluster.servers["x"].counters.failed_rounds == 0
 
 
-def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(make_cluster: MakeCluster) -> None:
+def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = make_cluster("abc")
     cluster.add("x")
     cluster.settle_on("x")
@@ -215,7 +275,9 @@ def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(make_clu
     cluster.settle_on("x")
 
 
-def test_idle_connections_keep_no_buffer_alive(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connections_keep_no_buffer_alive(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     upload = Transfer.upload
     uploaded: list[weakref.ref[Buffer]] = []
 

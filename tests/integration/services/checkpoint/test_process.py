@@ -1,4 +1,6 @@
-"""Tests for the checkpoint service, which applies the retention policy and removes interrupted saves."""
+"""Tests for the checkpoint service, which applies the retention policy and removes interrupted
+saves.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ async def test_service_cleans_up_at_its_start_and_after_each_commit(
 
     async with joined(endpoint) as bus:
         await bus.follow(lambda received: log.append(received.event), job=JOB)
-        await bus.publish(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir=str(root), checkpoint_keep=1))
+        await bus.publish(
+            JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir=str(root), checkpoint_keep=1)
+        )
         for step in (10, 20, 30):
             await commit(step)
         (Path(saver.events[0].path) / PIN).touch()
@@ -56,7 +60,10 @@ async def test_service_cleans_up_at_its_start_and_after_each_commit(
             await until(lambda: steps_in(root) == [10, 30, 35], "the cleanup at the start")
             await commit(40)
             await until(lambda: steps_in(root) == [10, 40], "the cleanup after the commit")
-            await until(lambda: sum(isinstance(event, CheckpointDeleted) for event in log) == 2, "the events")
+            await until(
+                lambda: sum(isinstance(event, CheckpointDeleted) for event in log) == 2,
+                "the events",
+            )
             await until(lambda: not list(root.glob("*/*/.reports")), "the removal of the reports")
 
 
@@ -66,18 +73,23 @@ async def test_service_cleans_up_at_its_start_and_after_each_commit(
         (Catalog(), False),
         (catalog_after("r-g2n30", 30), True),
         (catalog_after("r-g2n20", 20), False),
-        (catalog_after("r-g2n19", 20), False),  # A loop has ended directly after a periodic checkpoint.
+        # A loop has ended directly after a periodic checkpoint.
+        (catalog_after("r-g2n19", 20), False),
         (catalog_after("r-g2n20end0a", 20), True),
         (catalog_after("r-g1n30", 30), False),  # The run has fallen back to an earlier step.
-        (Catalog(failed=CheckpointFailed(checkpoint="r-g2n20", reason="")), False),  # It may be retried.
+        # It may be retried.
+        (Catalog(failed=CheckpointFailed(checkpoint="r-g2n20", reason="")), False),
         (Catalog(failed=CheckpointFailed(checkpoint="r-g3n5", reason="")), True),
     ],
 )
-def test_save_is_abandoned_only_after_a_later_one_has_ended(catalog: Catalog, is_abandoned: bool) -> None:
+def test_save_is_abandoned_only_after_a_later_one_has_ended(
+    catalog: Catalog, is_abandoned: bool
+) -> None:
     assert catalog.is_abandoned("r-g2n20", 20) == is_abandoned
 
 
-# https://github.com/bghira/SimpleTuner/pull/2989: an unrelated directory was treated as the latest checkpoint.
+# https://github.com/bghira/SimpleTuner/pull/2989: an unrelated directory was treated as the latest
+# checkpoint.
 def test_cleanup_covers_resumed_runs_but_no_foreign_files(tmp_path: Path) -> None:
     note = save(tmp_path, 10, run="old") / "note.txt"
     note.touch()
@@ -91,8 +103,12 @@ def test_cleanup_covers_resumed_runs_but_no_foreign_files(tmp_path: Path) -> Non
     assert list(note.parent.iterdir()) == [note]
 
 
-def test_commit_during_a_removal_leaves_no_manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanup, "remove_leftover_files", lambda path, _keep: (path / MANIFEST).touch())
+def test_commit_during_a_removal_leaves_no_manifest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        cleanup, "remove_leftover_files", lambda path, _keep: (path / MANIFEST).touch()
+    )
     write_files(tmp_path, 1, f"{RUN}-1")
     save(tmp_path, 2)
     cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=3, catalog=catalog_after(f"{RUN}-2", 2))

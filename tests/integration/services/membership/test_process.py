@@ -1,4 +1,6 @@
-"""Tests for the membership service as a process, with a real broker, real worker processes and real signals."""
+"""Tests for the membership service as a process, with a real broker, real worker processes and real
+signals.
+"""
 
 from __future__ import annotations
 
@@ -76,14 +78,19 @@ def assert_consecutive_generations(log: EventRecorder) -> None:
     assert [w.generation for w in log.worlds] == list(range(1, len(log.worlds) + 1))
 
 
-async def register_fake_worker(log: EventRecorder, name: str, incarnation: int = 1, *, catches_up: bool = True) -> None:
+async def register_fake_worker(
+    log: EventRecorder, name: str, incarnation: int = 1, *, catches_up: bool = True
+) -> None:
     """Publish the events of a joining worker without starting a process.
 
-    If `catches_up` is true and a ring already exists, the worker also reports that it has caught up.
+    If `catches_up` is true and a ring already exists, the worker also reports that it has caught
+    up.
     """
     node, _, index = name.rpartition("-")
     port = 20_000 + incarnation * 100 + (ord(node) - ord("a")) * 4 + int(index)
-    await log.bus.publish("j", WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=incarnation))
+    await log.bus.publish(
+        "j", WorkerStarted(worker=name, incarnation=incarnation, node=node, pid=incarnation)
+    )
     registered = WorkerRegistered(
         worker=name,
         incarnation=incarnation,
@@ -115,19 +122,27 @@ async def start_fake_ring(log: EventRecorder, *names: str) -> None:
     for name in names:
         await register_fake_worker(log, name)
     await until(lambda: set(log.members()) == set(names), "the initial membership")
-    await log.bus.publish("j", StepsCommitted(run="r1", first=0, last=3, generation=1, ranges=(), slots=8))
+    await log.bus.publish(
+        "j", StepsCommitted(run="r1", first=0, last=3, generation=1, ranges=(), slots=8)
+    )
 
 
 @pytest.mark.slow
 async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
     endpoint: Endpoint, record_property: pytest.RecordProperty
 ) -> None:
-    """The latency limit is loose. It only detects a decision that waits for the next tick (100 ms)."""
+    """The latency limit is loose.
+
+    It only detects a decision that waits for the next tick (100 ms).
+    """
     latencies = []
     with ServiceProcess("membership", endpoint):
         async with job(endpoint, nproc_per_node=4) as log:
             await start_fake_ring(
-                log, *(f"n-{i}" for i in range(4)), *(f"m-{i}" for i in range(4)), *("k-0", "k-1", "k-2", "k-3")
+                log,
+                *(f"n-{i}" for i in range(4)),
+                *(f"m-{i}" for i in range(4)),
+                *("k-0", "k-1", "k-2", "k-3"),
             )
             for incarnation in range(1, 9):
                 begin = time.monotonic()
@@ -140,13 +155,18 @@ async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
     latencies.sort()
     median, worst = statistics.median(latencies) * 1000, latencies[-1] * 1000
     record_property("exit_to_world_ms", f"p50 {median:.1f} max {worst:.1f}")
-    print(f"worker exit to membership change: p50 {median:.1f} ms, max {worst:.1f} ms over {len(latencies)} exits")
+    print(
+        f"worker exit to membership change: p50 {median:.1f} ms, max {worst:.1f} ms over "
+        f"{len(latencies)} exits"
+    )
     assert median < 50
 
 
 @pytest.mark.slow
 async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint) -> None:
-    """The agent is stopped, so detection relies on the broker's disconnect advisory and a refused TCP probe."""
+    """The agent is stopped, so detection relies on the broker's disconnect advisory and a refused
+    TCP probe.
+    """
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a") as a, Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
             await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the initial membership")
@@ -154,7 +174,10 @@ async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint
             begin = time.monotonic()
             os.kill(log.pid("a-0"), signal.SIGKILL)
             await until(lambda: log.members() == ["b-0"], "the worker to be evicted")
-            print(f"SIGKILL to membership change without an agent report: {(time.monotonic() - begin) * 1000:.0f} ms")
+            print(
+                "SIGKILL to membership change without an agent report: "
+                f"{(time.monotonic() - begin) * 1000:.0f} ms"
+            )
             os.kill(a._process.pid, signal.SIGCONT)  # type: ignore[union-attr]
             assert {e.source for e in log.worlds[-1].evidence} >= {"refused"}
             assert_consecutive_generations(log)
@@ -164,13 +187,21 @@ async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint
 async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b", 3) as b:
         async with job(endpoint, max_nodes=2, nproc_per_node=2, last_call=60.0) as log:
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0", "b-1", "b-2"], "the initial membership")
+            await until(
+                lambda: sorted(log.members()) == ["a-0", "b-0", "b-1", "b-2"],
+                "the initial membership",
+            )
             worlds, begin = len(log.worlds), time.monotonic()
             b.kill()
             await until(lambda: log.members() == ["a-0"], "the node's workers to be evicted")
-            print(f"SIGKILL of the agent to membership change: {(time.monotonic() - begin) * 1000:.0f} ms")
+            print(
+                "SIGKILL of the agent to membership change: "
+                f"{(time.monotonic() - begin) * 1000:.0f} ms"
+            )
             assert log.worlds[-1].restarts == 0
-            assert len(log.worlds) - worlds <= 2, "the workers of a node must not be evicted one at a time"
+            assert len(log.worlds) - worlds <= 2, (
+                "the workers of a node must not be evicted one at a time"
+            )
             assert_consecutive_generations(log)
 
 
@@ -193,8 +224,15 @@ async def test_stopped_worker_is_evicted_and_rejoins_after_sigcont(endpoint: End
 
 
 @pytest.mark.slow
-async def test_broker_outage_evicts_only_workers_that_died(broker: Broker, endpoint: Endpoint) -> None:
-    with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"), Agent(endpoint, "c"):
+async def test_broker_outage_evicts_only_workers_that_died(
+    broker: Broker, endpoint: Endpoint
+) -> None:
+    with (
+        ServiceProcess("membership", endpoint),
+        Agent(endpoint, "a"),
+        Agent(endpoint, "b"),
+        Agent(endpoint, "c"),
+    ):
         async with job(endpoint, last_call=60.0) as log:
             await until(lambda: len(log.members()) == 3, "the initial membership")
             await asyncio.sleep(1.0)
@@ -221,7 +259,10 @@ async def test_broker_outage_evicts_only_workers_that_died(broker: Broker, endpo
 
 @pytest.mark.slow
 async def test_stopped_broker_causes_no_evictions(broker: Broker, endpoint: Endpoint) -> None:
-    """On resuming, the broker disconnects clients that missed its pings. All of them answer the TCP probe."""
+    """On resuming, the broker disconnects clients that missed its pings.
+
+    All of them answer the TCP probe.
+    """
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
         async with job(endpoint, max_nodes=2, last_call=60.0) as log:
             await until(lambda: len(log.members()) == 2, "the initial membership")
@@ -244,7 +285,9 @@ async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> N
             await register_fake_worker(log, "b-0", 2)
             await exited(log, "c-0")
             service.start()
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the missed events to be applied")
+            await until(
+                lambda: sorted(log.members()) == ["a-0", "b-0"], "the missed events to be applied"
+            )
             assert len(log.worlds) == 2, "all missed events must result in one membership change"
             assert log.worlds[-1].restarts == 2
             for round_ in range(3):
@@ -259,7 +302,9 @@ async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> N
 
 
 @pytest.mark.slow
-async def test_joining_workers_are_admitted_after_catching_up_across_service_restarts(endpoint: Endpoint) -> None:
+async def test_joining_workers_are_admitted_after_catching_up_across_service_restarts(
+    endpoint: Endpoint,
+) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
             await start_fake_ring(log, "a-0")
@@ -292,7 +337,9 @@ async def test_scaling_publishes_node_targets_without_membership_change(endpoint
     with ServiceProcess("membership", endpoint), ServiceProcess("membership", endpoint):
         async with job(endpoint) as log:
             for node in "ab":
-                await log.bus.publish("j", AgentJoined(node=node, run="r1", host="h", pid=1, nproc=1))
+                await log.bus.publish(
+                    "j", AgentJoined(node=node, run="r1", host="h", pid=1, nproc=1)
+                )
             await start_fake_ring(log, "a-0", "b-0")
             for number in (4, 4, 3):
                 await log.bus.publish("j", JobScaled(workers=number))
@@ -325,7 +372,9 @@ async def test_two_services_produce_single_generation_sequence(endpoint: Endpoin
                 await until(lambda: len(log.members()) == 6, "the workers to rejoin")
             assert_consecutive_generations(log)
             removed = [name for w in log.worlds for name in w.removed]
-            assert sorted(removed) == sorted(names[1:4] * 7), "every failed worker must be evicted exactly once"
+            assert sorted(removed) == sorted(names[1:4] * 7), (
+                "every failed worker must be evicted exactly once"
+            )
             assert len({w.decided_by for w in log.worlds}) >= 1
 
 
@@ -348,8 +397,12 @@ async def test_membership_change_from_other_publisher_is_adopted(endpoint: Endpo
             assert_consecutive_generations(log)
 
 
-async def test_worker_failure_starts_trace_that_membership_change_continues(tmp_path: Path, endpoint: Endpoint) -> None:
-    with ServiceProcess("membership", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")) as service:
+async def test_worker_failure_starts_trace_that_membership_change_continues(
+    tmp_path: Path, endpoint: Endpoint
+) -> None:
+    with ServiceProcess(
+        "membership", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")
+    ) as service:
         async with job(endpoint) as log:
             await ready(log.bus, "membership", service.pid)
             await start_fake_ring(log, "a-0", "b-0")
@@ -359,10 +412,16 @@ async def test_worker_failure_starts_trace_that_membership_change_continues(tmp_
             world = log.received[-1]
             assert service.terminate() == 0
     spans = [
-        json.loads(line) for file in (tmp_path / "traces").glob("*.jsonl") for line in file.read_text().splitlines()
+        json.loads(line)
+        for file in (tmp_path / "traces").glob("*.jsonl")
+        for line in file.read_text().splitlines()
     ]
     root, verdict = (s for s in spans if s["trace"] == world.trace.split("-")[1])
-    assert (root["name"], root["span"], root["parent"]) == ("worker.died", world.trace.split("-")[2], "")
+    assert (root["name"], root["span"], root["parent"]) == (
+        "worker.died",
+        world.trace.split("-")[2],
+        "",
+    )
     assert (root["status"], root["reason"]) == ("error", world.event.reason)
     assert (verdict["name"], verdict["parent"]) == ("membership.verdict", root["span"])
     assert root["start"] < world.time * 1e9
@@ -371,7 +430,9 @@ async def test_worker_failure_starts_trace_that_membership_change_continues(tmp_
 async def test_invalid_events_of_one_job_do_not_affect_another(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
-            await log.bus.publish("other", WorkerExited(worker="x", incarnation=1, node="y", pid=1, code=1))
+            await log.bus.publish(
+                "other", WorkerExited(worker="x", incarnation=1, node="y", pid=1, code=1)
+            )
             bogus = Member(worker="x", incarnation=1, node="y", pid=1, address="nowhere")
             invalid = WorldChanged(generation=7, run="?", status="running", members=(bogus, bogus))
             await log.bus.publish("other", invalid)
@@ -387,7 +448,9 @@ async def test_job_finishes_once_with_two_services(endpoint: Endpoint) -> None:
         async with job(endpoint) as log:
             await start_fake_ring(log, "a-0", "b-0")
             for name in ("a-0", "b-0"):
-                await log.bus.publish("j", WorkerFinished(worker=name, incarnation=1, generation=1, step=10))
+                await log.bus.publish(
+                    "j", WorkerFinished(worker=name, incarnation=1, generation=1, step=10)
+                )
             await until(lambda: log.worlds[-1].status == "finished", "the final membership change")
             await asyncio.sleep(0.5)
             assert len([r for r in log.received if isinstance(r.event, JobFinished)]) == 1

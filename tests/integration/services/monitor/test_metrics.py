@@ -1,4 +1,6 @@
-"""Tests that the Prometheus metrics match the event log, the exposition format and the documentation."""
+"""Tests that the Prometheus metrics match the event log, the exposition format and the
+documentation.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ def job_with_all_metrics() -> MonitoredJob:
     job.publish(CheckpointCommitted(checkpoint="c", step=20, path="/c", bytes=1000, seconds=0.3))
     job.publish(CheckpointFailed(checkpoint="d", reason="disk full"))
     job.publish(ReductionServerJoined(run="r1", server="s", address="h:1"))
-    job.publish(ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1e9}, reason="it is faster"))
+    job.publish(
+        ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1e9}, reason="it is faster")
+    )
     job.heartbeat(ServerHeartbeat(server="s", address="h:1", chunks=7))
     job.advance(2)
     return job
@@ -63,7 +67,9 @@ def scrape(job: MonitoredJob) -> str:
 
 
 def samples(text: str) -> dict[str, float]:
-    """Parse a scrape into a mapping from the metric name and its label values to the sample value."""
+    """Parse a scrape into a mapping from the metric name and its label values to the sample
+    value.
+    """
     return {
         s.name + "".join(f" {v}" for k, v in sorted(s.labels.items()) if k != "job_name"): s.value
         for family in text_string_to_metric_families(text)
@@ -83,7 +89,10 @@ def test_counters_match_event_log_and_survive_monitor_restart() -> None:
     assert found["reknit_recovery_duration_seconds_sum unplanned"] == 0.14
     assert found["reknit_alerts_raised_total worker-stuck warning"] == 1
     assert found["reknit_checkpoint_failures_total"] == 1
-    assert (found["reknit_reduction_server_up s"], found["reknit_reduction_server_chunks_total s"]) == (1, 7)
+    assert (
+        found["reknit_reduction_server_up s"],
+        found["reknit_reduction_server_chunks_total s"],
+    ) == (1, 7)
     totals = job.state.totals
     job.restart_monitor()
     assert job.state.totals == totals
@@ -96,7 +105,14 @@ def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
         times = {3: last + 1 - first}
         owners = split(4, job.workers)
         event = StepsCommitted(
-            run="r1", first=first, last=last, generation=generation, ranges=owners, slots=4, times=times, seconds=0.1
+            run="r1",
+            first=first,
+            last=last,
+            generation=generation,
+            ranges=owners,
+            slots=4,
+            times=times,
+            seconds=0.1,
         )
         job.publish(event)
 
@@ -129,8 +145,14 @@ def test_goodput_is_omitted_after_the_event_log_was_lost() -> None:
     job = MonitoredJob("w1-0", mode="ring")
     job.advance(5)
     assert "reknit_goodput_ratio" in samples(scrape(job))
-    job.state = dataclasses.replace(job.state, timeline=dataclasses.replace(job.state.timeline, has_lost_events=True))
-    assert not [name for name in samples(scrape(job)) if name.startswith(("reknit_goodput", "reknit_lost_seconds"))]
+    job.state = dataclasses.replace(
+        job.state, timeline=dataclasses.replace(job.state.timeline, has_lost_events=True)
+    )
+    assert not [
+        name
+        for name in samples(scrape(job))
+        if name.startswith(("reknit_goodput", "reknit_lost_seconds"))
+    ]
 
 
 def test_unknown_lost_seconds_are_omitted() -> None:
@@ -150,7 +172,11 @@ def test_histogram_buckets_are_cumulative() -> None:
 
 
 def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
-    one = {"name": "reknit-shards", "metadata": {"node": "h"}, "endpoints": [{"data": {"rss": 5, "cpu_seconds": 1.5}}]}
+    one = {
+        "name": "reknit-shards",
+        "metadata": {"node": "h"},
+        "endpoints": [{"data": {"rss": 5, "cpu_seconds": 1.5}}],
+    }
     found = services_in([one, one, {"name": "other"}, {"name": "x", "endpoints": []}])
     assert found == [Process("shards", "h", 10, 3.0)]
 
@@ -160,7 +186,9 @@ def test_documented_metrics_match_scraped_metrics() -> None:
     progress = NodeProgress(5, 0.1, 4, 20.0, {"accuracy": LoggedValue(0.5)})
     status = dataclasses.replace(restart.state.status, mode="restart", reported=progress)
     restart.state = dataclasses.replace(restart.state, status=status)
-    found = [family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))]
+    found = [
+        family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))
+    ]
     families = {f.name + ("_total" if f.type == "counter" else "") for f in found}
     assert documented_metrics() == families
 
@@ -172,15 +200,28 @@ def test_series_count_does_not_grow_with_worker_failures() -> None:
         job.incarnations["w1-0"] = incarnation
         job.change("w1-0", reason="again", removed=("w1-0",))
         job.advance(1)
-        job.publish(WorkerExited(worker="w1-0", incarnation=incarnation, node="w1", pid=incarnation, code=-9))
-    states = {name for name in samples(scrape(job)).keys() - before if not name.startswith("reknit_alerts")}
+        job.publish(
+            WorkerExited(
+                worker="w1-0", incarnation=incarnation, node="w1", pid=incarnation, code=-9
+            )
+        )
+    states = {
+        name
+        for name in samples(scrape(job)).keys() - before
+        if not name.startswith("reknit_alerts")
+    }
     assert all(name.startswith("reknit_workers ") for name in states)
 
 
 def test_series_count_is_linear_in_worker_count() -> None:
     names = [f"w{i}-0" for i in range(1000)]
     job = MonitoredJob(*names)
-    job.heartbeat(*(WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1) for w in names))
+    job.heartbeat(
+        *(
+            WorkerHeartbeat(worker=w, incarnation=1, generation=1, step=1, committed=1)
+            for w in names
+        )
+    )
     assert len(samples(scrape(job))) < 6 * len(names)
 
 
@@ -189,5 +230,7 @@ def test_promtool_accepts_metrics() -> None:
     if program is None:
         pytest.skip("promtool is not installed (apt install prometheus)")
     exposition = scrape(job_with_all_metrics())
-    found = subprocess.run([program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False)
+    found = subprocess.run(
+        [program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False
+    )
     assert (found.returncode, found.stdout + found.stderr) == (0, "")

@@ -93,7 +93,9 @@ def test_silence_expires_after_run_has_ended() -> None:
     assert wake == pytest.approx(3570)
     assert not [n for n in job.done if isinstance(n, Notification) and not n.silenced]
     job.tick(wake, every=wake)
-    assert [n.alert.alert for n in job.done if isinstance(n, Notification) and not n.silenced] == ["job-failed"]
+    assert [n.alert.alert for n in job.done if isinstance(n, Notification) and not n.silenced] == [
+        "job-failed"
+    ]
 
 
 # ------------------------------------------------------------------------------------------------------------ formats
@@ -102,7 +104,14 @@ def test_silence_expires_after_run_has_ended() -> None:
 def notices(*alerts: tuple[str, str, str, str]) -> list[Notification]:
     return [
         Notification(
-            Alert(alert=a, subject=s, state=state, severity=severity, reason=f"{s} <died> & left", suggestion="look"),
+            Alert(
+                alert=a,
+                subject=s,
+                state=state,
+                severity=severity,
+                reason=f"{s} <died> & left",
+                suggestion="look",
+            ),
             id=f"{a}/{s}",
             job="digits",
             since=1000.0,
@@ -199,26 +208,37 @@ def grouping_for(seconds: float, directory: Path) -> dict[str, str]:
     return {"PYTHONPATH": str(directory)}
 
 
-async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoint, tmp_path: Path) -> None:
-    """Alerts raised at the end of the run are delivered even though the monitor exits right afterward."""
+async def test_severe_alerts_are_grouped_for_slack_and_command(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """Alerts raised at the end of the run are delivered even though the monitor exits right
+    afterward.
+    """
     output_file = tmp_path / "output"
     script = 'printf "%s\\n" "$1" "$2"; cat; env | grep -c ^REKNIT_ENDPOINT='
     env = {
         "REKNIT_ALERT_FORMAT": "slack",
         "REKNIT_ALERT_SEVERITY": "warning",
         **grouping_for(3600, tmp_path),
-        "REKNIT_ALERT_COMMAND": f"({script}) > {output_file}.new; mv {output_file}.new {output_file}",
+        "REKNIT_ALERT_COMMAND": (
+            f"({script}) > {output_file}.new; mv {output_file}.new {output_file}"
+        ),
     }
     async with WebhookReceiver() as receiver, joined(endpoint) as bus:
         received: list[Received] = []
         await bus.follow(received.append, job="j", areas=["monitor"])
-        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url, **env) as monitor:
+        with ServiceProcess(
+            "monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url, **env
+        ) as monitor:
             await ready(bus, "monitor", monitor.pid)
             await submit_job(bus)
             await bus.publish("j", STUCK)
             await bus.publish("j", JobFinished(run="r1", outcome="failed", reason="boom"))
             raised = {"worker-stuck", "job-failed"}
-            await until(lambda: raised <= {r.event.alert for r in received if isinstance(r.event, Alert)}, "both")
+            await until(
+                lambda: raised <= {r.event.alert for r in received if isinstance(r.event, Alert)},
+                "both",
+            )
             assert receiver.bodies == []
             assert await asyncio.to_thread(monitor.terminate) == 0
         (message,) = receiver.bodies
@@ -234,7 +254,9 @@ async def test_severe_alerts_are_grouped_for_slack_and_command(endpoint: Endpoin
 async def test_failed_command_is_retried(endpoint: Endpoint, tmp_path: Path) -> None:
     command = f"cd {tmp_path}; mkdir once && exit 3; touch done"
     async with joined(endpoint) as bus:
-        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_COMMAND=command, **grouping_for(0, tmp_path)) as monitor:
+        with ServiceProcess(
+            "monitor", endpoint, REKNIT_ALERT_COMMAND=command, **grouping_for(0, tmp_path)
+        ) as monitor:
             await ready(bus, "monitor", monitor.pid)
             await submit_job(bus)
             await bus.publish("j", STUCK)
@@ -248,7 +270,11 @@ async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
     (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified"))
     with stamina.set_testing(True):  # Disable retries.
         async with sender.sending():
-            sender.put(dataclasses.replace(LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")))
+            sender.put(
+                dataclasses.replace(
+                    LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")
+                )
+            )
             await until(lambda: sender.dropped == 1, "the first notification to be dropped")
             sender.put(LOST[1])
             await until((tmp_path / "notified").exists, "the second notification")
@@ -263,8 +289,16 @@ def alertmanager(directory: Path, receiver: str) -> Iterator[str]:
     program = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
     if program is None:
         pytest.skip("Alertmanager is not installed (apt install prometheus-alertmanager)")
-    route = {"receiver": "test", "group_wait": "0s", "group_interval": "1s", "group_by": ["job_name"]}
-    config = {"route": route, "receivers": [{"name": "test", "webhook_configs": [{"url": receiver}]}]}
+    route = {
+        "receiver": "test",
+        "group_wait": "0s",
+        "group_interval": "1s",
+        "group_by": ["job_name"],
+    }
+    config = {
+        "route": route,
+        "receivers": [{"name": "test", "webhook_configs": [{"url": receiver}]}],
+    }
     (directory / "alertmanager.yml").write_text(json.dumps(config))
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -312,13 +346,20 @@ async def test_alertmanager_accepts_alerts_and_webhook_format_matches_its_own(
                 await ready(bus, "monitor", monitor.pid)
             await submit_job(bus)
             await bus.publish("j", STUCK)
-            stuck = {"alertname": "worker-stuck", "severity": "warning", "job_name": "j", "subject": "b"}
+            stuck = {
+                "alertname": "worker-stuck",
+                "severity": "warning",
+                "job_name": "j",
+                "subject": "b",
+            }
             await until(
-                lambda: posted(receiver, stuck, "firing") and posted(ours, stuck, "firing"), "the alert to fire"
+                lambda: posted(receiver, stuck, "firing") and posted(ours, stuck, "firing"),
+                "the alert to fire",
             )
             await bus.publish("j", RUNS)
             await until(
-                lambda: posted(receiver, stuck, "resolved") and posted(ours, stuck, "resolved"), "the alert to resolve"
+                lambda: posted(receiver, stuck, "resolved") and posted(ours, stuck, "resolved"),
+                "the alert to resolve",
             )
         for status in ("firing", "resolved"):
             theirs, own = posted(receiver, stuck, status), posted(ours, stuck, status)
@@ -331,18 +372,27 @@ async def test_alertmanager_accepts_alerts_and_webhook_format_matches_its_own(
 
 
 def posted(receiver: WebhookReceiver, labels: dict[str, str], status: str) -> dict[str, Any]:
-    """Return the posted alert with the given labels and status, or an empty dict if none was posted."""
+    """Return the posted alert with the given labels and status, or an empty dict if none was
+    posted.
+    """
     alerts = [alert for body in receiver.bodies for alert in body["alerts"]]
     return next((a for a in alerts if a["labels"] == labels and a["status"] == status), {})
 
 
 async def test_active_alerts_are_resent_to_alertmanager(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Alertmanager resolves alerts that are not resent within a few minutes. Silenced alerts are not sent."""
+    """Alertmanager resolves alerts that are not resent within a few minutes.
+
+    Silenced alerts are not sent.
+    """
     monkeypatch.setattr(delivery, "RENEW_EVERY", 0.01)
     job = MonitoredJob("w1-0", "w2-0")
-    job.publish(requests.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0"))
+    job.publish(
+        requests.silence("all", "w1-0", seconds=60, now=job.now), stuck("w1-0"), stuck("w2-0")
+    )
     async with WebhookReceiver() as receiver:
-        senders = recipients(MonitorSettings(alert_webhook=receiver.url, alert_format="alertmanager"))
+        senders = recipients(
+            MonitorSettings(alert_webhook=receiver.url, alert_format="alertmanager")
+        )
         async with delivery.Notifier(senders).sending(
             lambda: notification.active_notifications(job.state.status, job.now)
         ):

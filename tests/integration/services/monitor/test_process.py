@@ -1,4 +1,6 @@
-"""Tests for the monitor as a process with a real broker: alerts, status requests, dashboard and metrics."""
+"""Tests for the monitor as a process with a real broker: alerts, status requests, dashboard and
+metrics.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ async def test_alert_is_raised_and_cleared_once_across_monitor_kills(endpoint: E
         await bus.follow(received.append, job="j", areas=["monitor"])
 
         def states() -> list[tuple[str, str, int]]:
-            return [(a.alert, a.state, a.number) for r in received if isinstance(a := r.event, Alert)]
+            return [
+                (a.alert, a.state, a.number) for r in received if isinstance(a := r.event, Alert)
+            ]
 
         raised, cleared = ("worker-stuck", "raised", 1), ("worker-stuck", "cleared", 1)
         with ServiceProcess("monitor", endpoint) as monitor:
@@ -97,7 +101,9 @@ async def test_two_monitors_publish_each_alert_once(endpoint: Endpoint) -> None:
 
 
 @pytest.mark.slow
-async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_monitor_serves_status_dashboard_metrics_and_health(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     port_file = tmp_path / "port"
     with ServiceProcess("monitor", endpoint, REKNIT_MONITOR_PORT_FILE=str(port_file)) as monitor:
         async with joined(endpoint) as bus, sending_heartbeats(bus):
@@ -107,7 +113,15 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endp
             assert int(port_file.read_text()) == reply["port"]
             await bus.publish(
                 "j",
-                StepsCommitted(run="r1", first=0, last=2, generation=1, ranges=split(4, ["a", "b"]), slots=4, loss=0.5),
+                StepsCommitted(
+                    run="r1",
+                    first=0,
+                    last=2,
+                    generation=1,
+                    ranges=split(4, ["a", "b"]),
+                    slots=4,
+                    loss=0.5,
+                ),
             )
             await bus.publish("j", STUCK)
             status: dict[str, Any] = {}
@@ -117,7 +131,9 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endp
             assert status["world"]["members"] == ["a", "b"]
             assert status["progress"]["committed"] == 3
             assert status["progress"]["steps"] == 10
-            assert {"worker", "phase", "step", "rate", "rss", "loss", "node"} <= set(status["workers"][0])
+            assert {"worker", "phase", "step", "rate", "rss", "loss", "node"} <= set(
+                status["workers"][0]
+            )
             unknown = json.loads(await bus.request("monitor", "status", b"other"))
             assert unknown == {"job": "other", "state": "unknown", "known": ["j"]}
 
@@ -138,7 +154,11 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endp
                 async with http.stream("GET", "/stream?job=j") as stream:
                     updates = server_sent_events(stream)
                     kind, whole = await anext(updates)
-                    assert (kind, whole["jobs"], whole["state"]) == ("whole", {"j": "degraded"}, "degraded")
+                    assert (kind, whole["jobs"], whole["state"]) == (
+                        "whole",
+                        {"j": "degraded"},
+                        "degraded",
+                    )
                     assert whole["workers"]["b"]["stuck"] == "T stopped"
                     await bus.publish("j", RUNS)
                     async for kind, patch in updates:
@@ -149,11 +169,14 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(endpoint: Endp
                             break
                     # An open stream must not delay shutdown.
                     assert await asyncio.to_thread(monitor.terminate) == 0
-            monitor.start()  # The restarted monitor reuses the port, so open dashboards can reconnect.
+            # The restarted monitor reuses the port, so open dashboards can reconnect.
+            monitor.start()
             assert (await ready(bus, "monitor", monitor.pid))["port"] == reply["port"]
 
 
-async def test_monitor_is_not_ready_during_broker_outage_and_recovers(endpoint: Endpoint, broker: Broker) -> None:
+async def test_monitor_is_not_ready_during_broker_outage_and_recovers(
+    endpoint: Endpoint, broker: Broker
+) -> None:
     received: list[Received] = []
     with ServiceProcess("monitor", endpoint) as monitor:
         async with joined(endpoint) as bus:
@@ -197,9 +220,13 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
     attempts = iter(range(1000))
     monkeypatch.setattr(server, "BIND_AGAIN", 0.001)
     monkeypatch.setattr(
-        server, "_log", SimpleNamespace(error=lambda *_, **fields: errors.append(fields["reason"]), info=print)
+        server,
+        "_log",
+        SimpleNamespace(error=lambda *_, **fields: errors.append(fields["reason"]), info=print),
     )
-    monkeypatch.setattr(server, "listen", lambda *place, listen=server.listen: (next(attempts), listen(*place))[1])
+    monkeypatch.setattr(
+        server, "listen", lambda *place, listen=server.listen: (next(attempts), listen(*place))[1]
+    )
     bound_ports: list[int] = []
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
@@ -207,10 +234,14 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
         port = holder.getsockname()[1]
         settings = MonitorSettings(monitor_port=port)
         monkeypatch.setenv("REKNIT_MONITOR_PORT_FILE", str(port_file))
-        async with server.serving(Starlette(), settings, lambda _address, port: bound_ports.append(port)):
+        async with server.serving(
+            Starlette(), settings, lambda _address, port: bound_ports.append(port)
+        ):
             await until(lambda: next(attempts) > 20, "repeated bind attempts")
             assert len(errors) == 1
-            assert port_file.read_text().startswith(f"cannot listen on 127.0.0.1:{port}: Address already in use; set ")
+            assert port_file.read_text().startswith(
+                f"cannot listen on 127.0.0.1:{port}: Address already in use; set "
+            )
             holder.close()
             await until(lambda: bound_ports == [port], "the dashboard to start")
             assert port_file.read_text() == f"{port}\n"

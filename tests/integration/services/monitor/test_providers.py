@@ -20,7 +20,9 @@ from reknit.services.monitor.providers.provider import ProviderRequest
 from reknit.services.monitor.providers.provision import create_provider
 from support.servers.api_server import TOKEN, ApiServer
 
-SPEC = JobSubmitted(run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2)
+SPEC = JobSubmitted(
+    run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2
+)
 
 
 def wanted(nodes: int, *existing: str, spec: JobSubmitted = SPEC) -> ProviderRequest:
@@ -41,20 +43,25 @@ def account(tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def test_statefulset_is_scaled_through_scale_subresource(api: ApiServer, account: Path) -> None:
+async def test_statefulset_is_scaled_through_scale_subresource(
+    api: ApiServer, account: Path
+) -> None:
     provider = Kubernetes(f"statefulset/{{job}}@{api.url}", account)
     for nodes in (3, 3, 1):
         assert await provider.provide(wanted(nodes, "a")) == ()
         assert api.replicas == nodes
 
 
-async def test_indexed_job_updates_parallelism_and_completions(api: ApiServer, account: Path) -> None:
+async def test_indexed_job_updates_parallelism_and_completions(
+    api: ApiServer, account: Path
+) -> None:
     await Kubernetes(f"job/digits@{api.url}", account).provide(wanted(4, "a"))
     assert (api.job["parallelism"], api.job["completions"]) == (4, 4)
 
 
 @pytest.mark.parametrize(
-    ("token", "target", "message"), [("wrong", "job/digits", "401"), (TOKEN, "job/other", "not found")]
+    ("token", "target", "message"),
+    [("wrong", "job/digits", "401"), (TOKEN, "job/other", "not found")],
 )
 async def test_kubernetes_api_error_is_reported(
     api: ApiServer, account: Path, token: str, target: str, message: str
@@ -94,7 +101,9 @@ async def test_command_returns_while_its_background_process_runs(tmp_path: Path)
         os.kill(int(node.read_text()), signal.SIGKILL)
 
 
-async def test_local_provider_starts_missing_nodes_and_returns_surplus(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_provider_starts_missing_nodes_and_returns_surplus(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     started: list[str] = []
 
     class RunningProcess:

@@ -1,4 +1,6 @@
-"""Tests a reduction server through its sockets, with clients that follow or violate the protocol."""
+"""Tests a reduction server through its sockets, with clients that follow or violate the
+protocol.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +35,14 @@ VALUES = [np.full(4, value, np.float32) for value in (1e8, -1e8, 1)]
 
 
 class Client:
-    def __init__(self, server: ReductionServer, secret: str = "secret", tls: MutualTls | None = None) -> None:
+    def __init__(
+        self, server: ReductionServer, secret: str = "secret", tls: MutualTls | None = None
+    ) -> None:
         peer = Member(worker="s", incarnation=0, node="s", pid=0, address=server.address)
         hello = Hello(JOB, PURPOSE, 0, "w", 1, "s")
-        self.sock = peer_connection.connect(peer, hello, secret, cancelled=lambda: False, made=id, tls=tls)
+        self.sock = peer_connection.connect(
+            peer, hello, secret, cancelled=lambda: False, made=id, tls=tls
+        )
         self.sock.settimeout(60)
         self.id = peer_connection.receive(self.sock)["connection"]
 
@@ -65,7 +71,9 @@ def server() -> Iterator[ReductionServer]:
 
 
 @contextlib.contextmanager
-def connected(server: ReductionServer, tls: MutualTls | None = None) -> Iterator[tuple[list[Client], Round]]:
+def connected(
+    server: ReductionServer, tls: MutualTls | None = None
+) -> Iterator[tuple[list[Client], Round]]:
     """Connect three clients, and yield them with a round in which each has one slot."""
     with contextlib.ExitStack() as stack:
         clients = [Client(server, tls=tls) for _ in VALUES]
@@ -83,10 +91,16 @@ def assert_adds(server: ReductionServer, tls: MutualTls | None = None) -> None:
         assert [client.download() for client in clients] == [[1.0] * 4] * 3
 
 
-def test_server_adds_in_slot_order_when_the_terms_arrive_in_reverse(server: ReductionServer) -> None:
+def test_server_adds_in_slot_order_when_the_terms_arrive_in_reverse(
+    server: ReductionServer,
+) -> None:
     assert_adds(server)
     until(lambda: server.counters.rounds, "the end of the round")
-    assert (server.counters.chunks, server.counters.received_bytes, server.counters.sent_bytes) == (1, 48, 48)
+    assert (server.counters.chunks, server.counters.received_bytes, server.counters.sent_bytes) == (
+        1,
+        48,
+        48,
+    )
 
 
 def test_server_stops_reading_from_a_worker_that_is_ahead(server: ReductionServer) -> None:
@@ -108,18 +122,24 @@ def after_begin(then: Callable[[Client], object]) -> Callable[[Client, Round], o
 
 VIOLATIONS: dict[str, Callable[[Client, Round], object]] = {
     "garbage": lambda client, _: client.sock.sendall(os.urandom(40)),
-    "oversized round": lambda client, _: client.sock.sendall(Header(Kind.ROUND, 0, 1, 0, 0, MAX_ROUND + 1).pack()),
+    "oversized round": lambda client, _: client.sock.sendall(
+        Header(Kind.ROUND, 0, 1, 0, 0, MAX_ROUND + 1).pack()
+    ),
     "undecodable round": lambda client, _: frame_io.send(client.sock, Kind.ROUND, 1, 0, b"\xc1"),
     "oversized chunk": lambda client, r: client.begin(replace(r, chunks=(("f4", MAX_CHUNK + 4),))),
     "partial element": lambda client, r: client.begin(replace(r, chunks=(("f8", 12),))),
     "missing slot": lambda client, r: client.begin(replace(r, terms=r.terms[::2])),
-    "wrong order": lambda client, r: client.begin(replace(r, terms=(r.terms[0], Term(client.id, 1, 3)))),
+    "wrong order": lambda client, r: client.begin(
+        replace(r, terms=(r.terms[0], Term(client.id, 1, 3)))
+    ),
     "stale connection": lambda client, r: client.begin(replace(r, receivers=(*r.receivers, 7))),
     "different round": lambda client, r: client.begin(replace(r, number=2)),
     "term without a round": lambda client, _: client.upload(VALUES[0]),
     "stale term": after_begin(lambda client: client.upload(VALUES[0], number=0)),
     "oversized term": after_begin(lambda client: client.upload(np.zeros(5, np.float32))),
-    "corrupted term": after_begin(lambda c: c.sock.sendall(Header(Kind.REDUCE, 0, 1, 0, 0, 16).pack() + bytes(16))),
+    "corrupted term": after_begin(
+        lambda c: c.sock.sendall(Header(Kind.REDUCE, 0, 1, 0, 0, 16).pack() + bytes(16))
+    ),
 }
 
 

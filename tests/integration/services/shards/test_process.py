@@ -11,7 +11,15 @@ import pytest
 
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
-from reknit.events import JobSubmitted, Range, ShardsPlanned, StepsCommitted, Terms, WorkerCaughtUp, WorkerLeaving
+from reknit.events import (
+    JobSubmitted,
+    Range,
+    ShardsPlanned,
+    StepsCommitted,
+    Terms,
+    WorkerCaughtUp,
+    WorkerLeaving,
+)
 from support.buses import joined, until
 from support.services.history import member, registered, world
 from support.services.service_process import ServiceProcess, ready
@@ -22,7 +30,9 @@ TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 def record(first: int, last: int, generation: int) -> StepsCommitted:
     ranges = (Range(worker="a", first=0, end=4),)
-    return StepsCommitted(run="r1", first=first, last=last, generation=generation, ranges=ranges, slots=4)
+    return StepsCommitted(
+        run="r1", first=first, last=last, generation=generation, ranges=ranges, slots=4
+    )
 
 
 @pytest.mark.slow
@@ -32,7 +42,11 @@ async def test_restarted_service_resumes_without_duplicate_plans(endpoint: Endpo
         await bus.follow(received.append, job="j", areas=["shards"])
 
         def plans() -> list[tuple[int, int]]:
-            return [(r.event.generation, r.event.version) for r in received if isinstance(r.event, ShardsPlanned)]
+            return [
+                (r.event.generation, r.event.version)
+                for r in received
+                if isinstance(r.event, ShardsPlanned)
+            ]
 
         with ServiceProcess("shards", endpoint) as service:
             await bus.publish("j", JobSubmitted(run="r1", script="t.py"))
@@ -62,7 +76,10 @@ async def test_restarted_service_resumes_without_duplicate_plans(endpoint: Endpo
 
 def plan_of(received: list[Received], generation: int, version: int) -> ShardsPlanned:
     for r in received:
-        if isinstance(r.event, ShardsPlanned) and (r.event.generation, r.event.version) == (generation, version):
+        if isinstance(r.event, ShardsPlanned) and (r.event.generation, r.event.version) == (
+            generation,
+            version,
+        ):
             return r.event
     raise AssertionError("no such plan")
 
@@ -79,8 +96,14 @@ async def test_two_services_produce_single_plan_sequence(endpoint: Endpoint) -> 
             for generation in range(1, 31):
                 members = [member("a"), member("b")][: 1 + generation % 2]
                 await bus.publish("j", world(generation, *members))
-                await until(lambda g=generation: any(_is_plan_for(r, g) for r in received), "a plan")
-        numbers = [(r.event.generation, r.event.version) for r in received if isinstance(r.event, ShardsPlanned)]
+                await until(
+                    lambda g=generation: any(_is_plan_for(r, g) for r in received), "a plan"
+                )
+        numbers = [
+            (r.event.generation, r.event.version)
+            for r in received
+            if isinstance(r.event, ShardsPlanned)
+        ]
         assert numbers == [(g, 1) for g in range(1, 31)]
 
 
@@ -88,20 +111,32 @@ def _is_plan_for(received: Received, generation: int) -> bool:
     return isinstance(received.event, ShardsPlanned) and received.event.generation == generation
 
 
-async def test_plan_span_belongs_to_trace_of_membership_change(endpoint: Endpoint, tmp_path: Path) -> None:
+async def test_plan_span_belongs_to_trace_of_membership_change(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     received: list[tuple[float, Received]] = []
     async with joined(endpoint) as bus:
-        await bus.follow(lambda r: received.append((time.monotonic(), r)), job="j", areas=["world", "shards"])
-        with ServiceProcess("shards", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")) as service:
+        await bus.follow(
+            lambda r: received.append((time.monotonic(), r)), job="j", areas=["world", "shards"]
+        )
+        with ServiceProcess(
+            "shards", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")
+        ) as service:
             await ready(bus, "shards", service.pid)
             await bus.publish("j", registered("a", TERMS))
             for generation in range(1, 21):
                 await bus.publish("j", world(generation, member("a")), trace=TRACE)
-                await until(lambda g=generation: any(_is_plan_for(r, g) for _, r in received), "a plan")
+                await until(
+                    lambda g=generation: any(_is_plan_for(r, g) for _, r in received), "a plan"
+                )
             traces = [r.trace for _, r in received if isinstance(r.event, ShardsPlanned)]
             assert set(traces) == {TRACE}
             assert service.terminate() == 0
-    lines = [json.loads(line) for f in (tmp_path / "traces").iterdir() for line in f.read_text().splitlines()]
+    lines = [
+        json.loads(line)
+        for f in (tmp_path / "traces").iterdir()
+        for line in f.read_text().splitlines()
+    ]
     spans = [s for s in lines if s["name"] == "shards.plan"]
     assert len(spans) == 20
     assert {(s["trace"], s["parent"]) for s in spans} == {(TRACE[3:35], TRACE[36:52])}
@@ -109,4 +144,7 @@ async def test_plan_span_belongs_to_trace_of_membership_change(endpoint: Endpoin
     for at, r in received:
         times[r.event.generation].append(at)
     delays = sorted(plan - begin for begin, plan in times.values())
-    print(f"membership change to plan: median {statistics.median(delays) * 1e3:.1f} ms, max {delays[-1] * 1e3:.1f} ms")
+    print(
+        f"membership change to plan: median {statistics.median(delays) * 1e3:.1f} ms, max "
+        f"{delays[-1] * 1e3:.1f} ms"
+    )

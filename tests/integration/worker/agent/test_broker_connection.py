@@ -1,4 +1,6 @@
-"""Tests for an agent whose broker is missing at startup, rejects its password, or goes down during the run."""
+"""Tests for an agent whose broker is missing at startup, rejects its password, or goes down during
+the run.
+"""
 
 import contextlib
 import os
@@ -94,7 +96,9 @@ def test_agent_replaces_worker_during_broker_outage(broker: Broker, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Broker, tmp_path: Path) -> None:
+def test_agent_reports_unpublished_events_when_exiting_during_outage(
+    broker: Broker, tmp_path: Path
+) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         node.submit().start()
         node.wait_for_output("runs")
@@ -105,7 +109,9 @@ def test_agent_reports_unpublished_events_when_exiting_during_outage(broker: Bro
         assert "2 events of this node were not published" in node.output()
 
 
-def test_agent_joins_again_when_its_run_is_opened_after_its_start(broker: Broker, tmp_path: Path) -> None:
+def test_agent_joins_again_when_its_run_is_opened_after_its_start(
+    broker: Broker, tmp_path: Path
+) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         node.start()
         node.started()
@@ -113,7 +119,9 @@ def test_agent_joins_again_when_its_run_is_opened_after_its_start(broker: Broker
         assert node.event(AgentJoined, 2).again
 
 
-def test_agent_registers_its_processes_when_a_new_log_continues_its_run(broker: Broker, tmp_path: Path) -> None:
+def test_agent_registers_its_processes_when_a_new_log_continues_its_run(
+    broker: Broker, tmp_path: Path
+) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER) as node:
         first = node.submit().start().event(WorkerStarted)
         broker.kill()

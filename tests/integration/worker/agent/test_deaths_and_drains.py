@@ -1,4 +1,6 @@
-"""Tests for workers that die, hang, or are evicted, drained or stopped, using real processes and signals."""
+"""Tests for workers that die, hang, or are evicted, drained or stopped, using real processes and
+signals.
+"""
 
 import os
 import signal
@@ -56,8 +58,17 @@ def test_killed_worker_is_restarted(make_agent: Make) -> None:
     until(lambda: "runs" in agent.log(first.worker), "the script's first line")
     os.kill(first.pid, signal.SIGKILL)
     exited = agent.event(WorkerExited)
-    assert (exited.worker, exited.incarnation, exited.pid) == (first.worker, first.incarnation, first.pid)
-    assert (exited.code, exited.signal, exited.expected, exited.out_of_memory) == (-9, "SIGKILL", False, False)
+    assert (exited.worker, exited.incarnation, exited.pid) == (
+        first.worker,
+        first.incarnation,
+        first.pid,
+    )
+    assert (exited.code, exited.signal, exited.expected, exited.out_of_memory) == (
+        -9,
+        "SIGKILL",
+        False,
+        False,
+    )
     again = agent.started(3)
     assert (again.worker, again.attempt) == (first.worker, 1)
     assert again.incarnation > first.incarnation
@@ -66,7 +77,8 @@ def test_killed_worker_is_restarted(make_agent: Make) -> None:
     until(lambda: agent.log(first.worker).count("runs") == 2, "both processes in one log")
 
 
-# torchrun kills workers after a fixed time, even while they save: https://github.com/pytorch/pytorch/issues/68258
+# torchrun kills workers after a fixed time, even while they save:
+# https://github.com/pytorch/pytorch/issues/68258
 def test_drain_by_signal_waits_for_the_step(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(DRAINS.format(save=0.7), grace=20.0).submit().start()
     agent.wait_for_output("runs")
@@ -101,8 +113,15 @@ def test_script_without_session_exits_on_first_sigterm(make_agent: Make) -> None
 
 
 def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_agent: Make) -> None:
-    """Exit code 0 would complete the run. No shards service is running, so the script waits for its first shard."""
-    agent = make_agent("import reknit\nfor _ in reknit.lease('work', range(4)):\n    pass\n").submit().start()
+    """Exit code 0 would complete the run.
+
+    No shards service is running, so the script waits for its first shard.
+    """
+    agent = (
+        make_agent("import reknit\nfor _ in reknit.lease('work', range(4)):\n    pass\n")
+        .submit()
+        .start()
+    )
     agent.event(WorkerLeasing)
     os.kill(agent.started().pid, signal.SIGTERM)
     exited = agent.event(WorkerExited)
@@ -111,7 +130,10 @@ def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_age
 
 
 def test_unregistered_worker_is_restarted_when_it_cannot_reach_the_broker(make_agent: Make) -> None:
-    source = "from reknit._utils.errors import ControlPlaneUnreachable\nraise ControlPlaneUnreachable('no reply')\n"
+    source = (
+        "from reknit._utils.errors import ControlPlaneUnreachable\nraise "
+        "ControlPlaneUnreachable('no reply')\n"
+    )
     agent = make_agent(source).submit().start()
     exited = agent.event(WorkerExited)
     assert exited.code == 75
@@ -150,7 +172,11 @@ def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
     started = agent.started()
     os.kill(started.pid, signal.SIGSTOP)
     stuck = agent.event(WorkerStuck)
-    assert (stuck.worker, stuck.incarnation, stuck.state) == (started.worker, started.incarnation, "T stopped")
+    assert (stuck.worker, stuck.incarnation, stuck.state) == (
+        started.worker,
+        started.incarnation,
+        "T stopped",
+    )
     assert 0.5 < stuck.seconds < 3
     os.kill(started.pid, signal.SIGCONT)
     assert agent.event(WorkerStuck, 2).state == "R running"
@@ -186,7 +212,9 @@ def test_script_keeps_running_after_last_step(make_agent: Make, tmp_path: Path) 
     agent.wait_for_output("runs")
     started = agent.started()
     agent.world(1, agent.register(started))
-    agent.publish(WorkerFinished(worker=started.worker, incarnation=started.incarnation, generation=1, step=9))
+    agent.publish(
+        WorkerFinished(worker=started.worker, incarnation=started.incarnation, generation=1, step=9)
+    )
     agent.finished("completed")
     # Wait longer than the grace period, which applies only to draining workers.
     time.sleep(0.5)
@@ -238,7 +266,10 @@ def test_agent_scales_worker_count_up_and_down(make_agent: Make) -> None:
 
 @pytest.mark.slow
 def test_nodes_leave_one_at_a_time(make_agent: Make) -> None:
-    nodes = [make_agent(DRAINS.format(save=0), directory=f"n{i}", node=f"n{i}", job="leaving-job") for i in range(3)]
+    nodes = [
+        make_agent(DRAINS.format(save=0), directory=f"n{i}", node=f"n{i}", job="leaving-job")
+        for i in range(3)
+    ]
     nodes[0].submit()
     for node in nodes:
         node.start()
@@ -255,15 +286,20 @@ def test_nodes_leave_one_at_a_time(make_agent: Make) -> None:
 
 @pytest.mark.slow
 def test_agent_exits_when_worker_cannot_be_reaped(make_agent: Make) -> None:
-    """A tracer that never calls wait() keeps the killed worker a zombie. The agent reports the PID and exits."""
+    """A tracer that never calls wait() keeps the killed worker a zombie.
+
+    The agent reports the PID and exits.
+    """
     agent = make_agent(FOREVER, grace=0.2).submit().start()
     agent.wait_for_output("runs")
     pid = agent.started().pid
     seize = (
-        "import ctypes, sys, time; done = ctypes.CDLL(None).ptrace(0x4206, int(sys.argv[1]), 0, 0); "
-        "print(done, flush=True); time.sleep(600)"
+        "import ctypes, sys, time; done = ctypes.CDLL(None).ptrace(0x4206, int(sys.argv[1]), 0, "
+        "0); print(done, flush=True); time.sleep(600)"
     )
-    with subprocess.Popen([sys.executable, "-c", seize, str(pid)], stdout=subprocess.PIPE) as tracer:
+    with subprocess.Popen(
+        [sys.executable, "-c", seize, str(pid)], stdout=subprocess.PIPE
+    ) as tracer:
         try:
             assert tracer.stdout is not None
             if tracer.stdout.readline() != b"0\n":

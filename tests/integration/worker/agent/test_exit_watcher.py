@@ -1,4 +1,6 @@
-"""Tests that a killed worker is reported as dying before it is reaped, using real processes, signals and locks."""
+"""Tests that a killed worker is reported as dying before it is reaped, using real processes,
+signals and locks.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,15 @@ import psutil
 import pytest
 
 from reknit._utils import memfd
-from reknit.events import Event, WorkerDying, WorkerExited, WorkerFailed, WorkerFinished, WorkerStarted, WorkerStuck
+from reknit.events import (
+    Event,
+    WorkerDying,
+    WorkerExited,
+    WorkerFailed,
+    WorkerFinished,
+    WorkerStarted,
+    WorkerStuck,
+)
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock
@@ -37,8 +47,12 @@ FALLBACK = "worker deaths will only be detected when the process is reaped"
 
 
 @contextmanager
-def child(lock: LivenessLock, *, hold: bool = True, then: Callable[[], object] = signal.pause) -> Iterator[int]:
-    """Fork a process that holds the liveness lock, and kill and reap it on exit from the context."""
+def child(
+    lock: LivenessLock, *, hold: bool = True, then: Callable[[], object] = signal.pause
+) -> Iterator[int]:
+    """Fork a process that holds the liveness lock, and kill and reap it on exit from the
+    context.
+    """
     ready, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -129,7 +143,10 @@ def test_exec_is_not_reported_as_exit() -> None:
 
     def execute() -> None:
         os.read(go, 1)
-        os.execv(sys.executable, [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"])
+        os.execv(
+            sys.executable,
+            [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"],
+        )
 
     lock = make_lock()
     received: SimpleQueue[str] = SimpleQueue()
@@ -169,12 +186,15 @@ def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
             os.waitpid(pid, 0)
             watch.end()
     until(lambda: not watcher_threads(), "all threads have ended")
-    assert descriptors() <= descriptors_before  # Threads of earlier tests can close descriptors at any time.
+    # Threads of earlier tests can close descriptors at any time.
+    assert descriptors() <= descriptors_before
     assert pages() == pages_before
 
 
 @pytest.mark.parametrize("version", [None, "musl 1.2.5"])
-def test_unsupported_c_library_is_detected(monkeypatch: pytest.MonkeyPatch, version: str | None) -> None:
+def test_unsupported_c_library_is_detected(
+    monkeypatch: pytest.MonkeyPatch, version: str | None
+) -> None:
     monkeypatch.setattr(os, "confstr", lambda _: version)
     assert "not the GNU C library" in liveness_lock.unsupported_reason()
 
@@ -187,7 +207,9 @@ def test_kernel_without_memfd_is_detected(monkeypatch: pytest.MonkeyPatch) -> No
     assert "Function not implemented" in liveness_lock.unsupported_reason()
 
 
-def test_kernel_without_owner_death_notification_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernel_without_owner_death_notification_is_detected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(LivenessLock, "broken", lambda *_: False)
     assert "does not report" in liveness_lock.unsupported_reason()
 
@@ -198,7 +220,11 @@ def test_kernel_without_owner_death_notification_is_detected(monkeypatch: pytest
 def exit_events(agent: AgentUnderTest, started: WorkerStarted) -> list[Event]:
     """Return the events about the exit of one worker process, in event log order."""
     kinds = (WorkerDying, WorkerExited, WorkerFailed)
-    return [e for e in agent.events(Event) if isinstance(e, kinds) and e.incarnation == started.incarnation]
+    return [
+        e
+        for e in agent.events(Event)
+        if isinstance(e, kinds) and e.incarnation == started.incarnation
+    ]
 
 
 def registered(agent: AgentUnderTest) -> WorkerStarted:
@@ -244,7 +270,9 @@ def test_worker_dying_is_published_before_worker_exited(make_agent: Make) -> Non
         os.kill(started.pid, signal.SIGKILL)
         dying = agent.event(WorkerDying)
         assert not agent.events(WorkerExited)
-    assert dying == WorkerDying(worker="w0-0", incarnation=started.incarnation, node="w0", pid=started.pid)
+    assert dying == WorkerDying(
+        worker="w0-0", incarnation=started.incarnation, node="w0", pid=started.pid
+    )
     exited = agent.event(WorkerExited)
     assert (exited.code, exited.signal, exited.expected) == (-9, "SIGKILL", False)
     again = agent.started(2)
@@ -259,8 +287,10 @@ def test_first_dying_event_lists_other_killed_workers(make_agent: Make) -> None:
     started = [agent.started(n) for n in (1, 2, 3)]
     agent.world(1, *(agent.register(s) for s in started))
     until(lambda: watchers(agent) == 3, "all workers are watched")
-    with reaping_suspended(started[0]):  # Otherwise one worker could be reaped before the other is reported.
-        agent.signal(signal.SIGSTOP)  # The agent must not notice either death until both workers are killed.
+    # Otherwise one worker could be reaped before the other is reported.
+    with reaping_suspended(started[0]):
+        # The agent must not notice either death until both workers are killed.
+        agent.signal(signal.SIGSTOP)
         for victim in started[:2]:
             os.kill(victim.pid, signal.SIGKILL)
         agent.signal(signal.SIGCONT)
@@ -301,7 +331,9 @@ def test_script_that_exits_mid_run_is_reported_as_dying(make_agent: Make, tmp_pa
     assert (exited.code, exited.expected) == (0, False)
 
 
-def test_worker_failed_is_published_first_when_script_raises(make_agent: Make, tmp_path: Path) -> None:
+def test_worker_failed_is_published_first_when_script_raises(
+    make_agent: Make, tmp_path: Path
+) -> None:
     agent = make_agent(EXITS_ON_REQUEST + "raise ValueError('boom')").submit().start()
     started = registered(agent)
     with reaping_suspended(started):
@@ -309,7 +341,8 @@ def test_worker_failed_is_published_first_when_script_raises(make_agent: Make, t
         agent.event(WorkerFailed)
         until(lambda: not alive(started.pid), "the worker has exited")
     agent.event(WorkerExited)
-    # The worker publishes WorkerFailed itself. The agent may not have received it when the process exits.
+    # The worker publishes WorkerFailed itself. The agent may not have received it when the process
+    # exits.
     kinds = [type(e) for e in exit_events(agent, started)]
     assert kinds in ([WorkerFailed, WorkerExited], [WorkerFailed, WorkerDying, WorkerExited])
 
@@ -318,7 +351,9 @@ def test_worker_failed_is_published_first_when_script_raises(make_agent: Make, t
 def test_finished_worker_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(EXITS_ON_REQUEST).submit().start()
     started = registered(agent)
-    agent.publish(WorkerFinished(worker="w0-0", incarnation=started.incarnation, generation=1, step=9))
+    agent.publish(
+        WorkerFinished(worker="w0-0", incarnation=started.incarnation, generation=1, step=9)
+    )
     agent.targets(w0=2)  # Once the agent acts on this event, it has received the earlier one.
     agent.started(2)
     with reaping_suspended(started):
@@ -333,7 +368,10 @@ def test_finished_worker_is_not_reported_as_dying(make_agent: Make, tmp_path: Pa
 def test_exec_by_script_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     other = "import time; print('other', flush=True); time.sleep(600)"
     agent = (
-        make_agent(EXITS_ON_REQUEST + f"import sys; os.execv(sys.executable, [sys.executable, '-c', {other!r}])")
+        make_agent(
+            EXITS_ON_REQUEST
+            + f"import sys; os.execv(sys.executable, [sys.executable, '-c', {other!r}])"
+        )
         .submit()
         .start()
     )
@@ -357,9 +395,15 @@ def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
     assert not exit_events(agent, started)
 
 
-def test_agent_falls_back_to_exit_status_without_liveness_locks(make_agent: Make, tmp_path: Path) -> None:
+def test_agent_falls_back_to_exit_status_without_liveness_locks(
+    make_agent: Make, tmp_path: Path
+) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\nos.confstr = lambda _: None\n")
-    agent = make_agent(FOREVER.format(megabytes=1), nproc=2).submit().start({"PYTHONPATH": str(tmp_path)})
+    agent = (
+        make_agent(FOREVER.format(megabytes=1), nproc=2)
+        .submit()
+        .start({"PYTHONPATH": str(tmp_path)})
+    )
     agent.wait_for_output("runs")
     started = [agent.started(1), agent.started(2)]
     agent.world(1, *(agent.register(s) for s in started))
@@ -384,9 +428,15 @@ def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None
     agent.started(100)
     until(lambda: watchers(agent) == 0, "no watcher thread remains")
     held = psutil.Process(agent.pid)
-    # Each running worker costs one mapped page and no file descriptor. The agent's own lock, on which its guard waits,
-    # costs one of each. A watcher thread that is no longer blocked may not have unmapped its page yet.
+    # Each running worker costs one mapped page and no file descriptor. The agent's own lock, on
+    # which its guard waits, costs one of each. A watcher thread that is no longer blocked may not
+    # have unmapped its page yet.
     maps = Path(f"/proc/{agent.pid}/maps")
-    until(lambda: maps.read_text().count("reknit-lifeline") == 50 + 1, "only the running processes' pages remain")
-    assert sum("lifeline" in str(f.readlink()) for f in Path(f"/proc/{agent.pid}/fd").iterdir()) == 1
+    until(
+        lambda: maps.read_text().count("reknit-lifeline") == 50 + 1,
+        "only the running processes' pages remain",
+    )
+    assert (
+        sum("lifeline" in str(f.readlink()) for f in Path(f"/proc/{agent.pid}/fd").iterdir()) == 1
+    )
     assert held.num_threads() < 30

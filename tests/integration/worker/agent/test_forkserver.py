@@ -1,4 +1,6 @@
-"""Tests the agent's forkserver in a separate process, because it changes the global state of `multiprocessing`."""
+"""Tests the agent's forkserver in a separate process, because it changes the global state of
+`multiprocessing`.
+"""
 
 import subprocess
 import sys
@@ -33,8 +35,12 @@ if __name__ == "__main__":
 """
 
 
-def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(tmp_path: Path) -> None:
+def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(
+    tmp_path: Path,
+) -> None:
     script = tmp_path / "agent.py"
     script.write_text(EXIT_DURING_FORK)
-    result = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    result = subprocess.run(
+        [sys.executable, script], capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
     assert result.returncode == 0, result.stderr

@@ -43,7 +43,10 @@ def heartbeats(agent: AgentUnderTest) -> Iterator[dict[str, NodeHeartbeat]]:
 @pytest.mark.slow
 def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) -> None:
     fields = {"job": "gossip", "gossip": "train", "secret": "s"}
-    nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
+    nodes = {
+        name: make_agent(FOREVER, directory=name, node=name, **fields)
+        for name in ("n0", "n1", "n2")
+    }
     first = nodes["n0"].submit()
     for node in nodes.values():
         node.start()
@@ -56,7 +59,10 @@ def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) ->
         assert all(e.gossip for e in first.events(AgentJoined))
         nodes["n2"].signal(signal.SIGSTOP)
         try:
-            until(lambda: latest["n0"].silent == latest["n1"].silent == ("n2",), "both peers report n2 as unresponsive")
+            until(
+                lambda: latest["n0"].silent == latest["n1"].silent == ("n2",),
+                "both peers report n2 as unresponsive",
+            )
         finally:
             nodes["n2"].signal(signal.SIGCONT)
         until(lambda: not latest["n0"].silent and not latest["n1"].silent, "n2 is responsive again")
@@ -80,10 +86,15 @@ time.time_ns = lambda real=time.time_ns: real() - 3_600_000_000_000
 
 
 @pytest.mark.slow
-def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, tmp_path: Path) -> None:
+def test_node_rejoins_on_new_port_when_its_clock_was_set_back(
+    make_agent: Make, tmp_path: Path
+) -> None:
     """The event log's order, not the clock, determines a node's latest address."""
     fields = {"job": "back", "gossip": "train", "secret": "s"}
-    nodes = {name: make_agent(FOREVER, directory=name, node=name, **fields) for name in ("n0", "n1", "n2")}
+    nodes = {
+        name: make_agent(FOREVER, directory=name, node=name, **fields)
+        for name in ("n0", "n1", "n2")
+    }
     first = nodes["n0"].submit()
     for node in nodes.values():
         node.start()
@@ -95,7 +106,9 @@ def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, 
         nodes["n2"].signal(signal.SIGKILL)
         nodes["n2"].wait()
         (tmp_path / "sitecustomize.py").write_text(SET_BACK)
-        again = make_agent(FOREVER, directory="again", node="n2", **fields).start({"PYTHONPATH": str(tmp_path)})
+        again = make_agent(FOREVER, directory="again", node="n2", **fields).start(
+            {"PYTHONPATH": str(tmp_path)}
+        )
 
         def joined() -> list[AgentJoined]:
             return [e for e in first.events(AgentJoined) if e.node == "n2"]
@@ -106,7 +119,9 @@ def test_node_rejoins_on_new_port_when_its_clock_was_set_back(make_agent: Make, 
 
         def agree() -> bool:
             views = {heartbeat.view for heartbeat in latest.values()}
-            return len(views) == 1 and not any(p.silent or p.isolated or len(p.rtt) != 2 for p in latest.values())
+            return len(views) == 1 and not any(
+                p.silent or p.isolated or len(p.rtt) != 2 for p in latest.values()
+            )
 
         latest.clear()
         until(lambda: len(latest) == 3 and agree(), "all views agree and all nodes are responsive")

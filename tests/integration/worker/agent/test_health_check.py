@@ -20,7 +20,9 @@ from support.timeouts import TIMEOUT
         ("kill -SEGV $$", "was killed by signal 11 (SIGSEGV)", ""),
     ],
 )
-def test_result_has_the_exit_status_and_the_end_of_the_output(command: str, error: str, output: str) -> None:
+def test_result_has_the_exit_status_and_the_end_of_the_output(
+    command: str, error: str, output: str
+) -> None:
     result = asyncio.run(HealthCheck(command, TIMEOUT).run())
     assert result.error == error
     assert result.output.endswith(output)
@@ -30,7 +32,9 @@ def test_result_has_the_exit_status_and_the_end_of_the_output(command: str, erro
 def test_command_fails_when_it_times_out() -> None:
     async def run() -> str:
         result = await HealthCheck("sleep 1000", 0.05).run()
-        await asyncio.to_thread(until, lambda: psutil.Process().children() == before, "the exit of the command")
+        await asyncio.to_thread(
+            until, lambda: psutil.Process().children() == before, "the exit of the command"
+        )
         return result.error
 
     before = psutil.Process().children()

@@ -1,4 +1,6 @@
-"""Tests that the guard process publishes the last-will message when the agent dies, using real processes."""
+"""Tests that the guard process publishes the last-will message when the agent dies, using real
+processes.
+"""
 
 import os
 import signal
@@ -51,7 +53,9 @@ def arrival(agent: AgentUnderTest) -> int:
     return [r.seq for r in received if isinstance(r.event, AgentJoined)][-1]
 
 
-@pytest.mark.parametrize("victims", ["agent", "agent and workers", "workers and agent", "agent's group"])
+@pytest.mark.parametrize(
+    "victims", ["agent", "agent and workers", "workers and agent", "agent's group"]
+)
 @pytest.mark.slow
 def test_guard_publishes_agent_left_when_agent_is_killed(make_agent: Make, victims: str) -> None:
     agent = running(make_agent)

@@ -1,4 +1,6 @@
-"""Tests for an agent's lifecycle with real processes: node names, heartbeats, memory limits and launcher loss."""
+"""Tests for an agent's lifecycle with real processes: node names, heartbeats, memory limits and
+launcher loss.
+"""
 
 import json
 import os
@@ -28,7 +30,9 @@ while True:
 
 @pytest.mark.slow
 def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Make) -> None:
-    """An agent that restarts immediately starts new workers and ignores the earlier drain request."""
+    """An agent that restarts immediately starts new workers and ignores the earlier drain
+    request.
+    """
     agent = make_agent(FOREVER).submit()
     agent.start()
     before = []
@@ -53,7 +57,9 @@ def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agen
     old = agent.started()
     second_agent = make_agent(FOREVER, directory="two", job=agent.job).start()
     assert second_agent.wait(10) == 2
-    second_agent.wait_for_output(f"node 'w0' has already joined job '{agent.job}': agent pid {agent.pid} on ")
+    second_agent.wait_for_output(
+        f"node 'w0' has already joined job '{agent.job}': agent pid {agent.pid} on "
+    )
     assert not second_agent.descendants()
     assert alive(old.pid)
     assert len(agent.events(AgentJoined)) == len(agent.events(WorkerStarted)) == 1
@@ -90,7 +96,10 @@ def test_node_heartbeat_reports_worker_state_and_memory(make_agent: Make) -> Non
                 received.append(heartbeat)
 
         bus.call(lambda b: b.subscribe_heartbeats(on_heartbeat, job=agent.job))
-        until(lambda: received and received[-1].workers == {"w0-0": "T"}, "the heartbeat reports the worker as stopped")
+        until(
+            lambda: received and received[-1].workers == {"w0-0": "T"},
+            "the heartbeat reports the worker as stopped",
+        )
     finally:
         bus.close()
     assert received[-1].memory_free > 0
@@ -122,7 +131,9 @@ def test_blocked_stdout_does_not_block_agent_or_workers(make_agent: Make) -> Non
 def test_training_continues_when_stdout_is_closed(make_agent: Make) -> None:
     """The launcher has closed its end of the pipe, so the agent's writes fail."""
     out, into = os.pipe()
-    agent = make_agent("import time\nfor i in range(100000):\n    print(i, flush=True); time.sleep(0.02)").submit()
+    agent = make_agent(
+        "import time\nfor i in range(100000):\n    print(i, flush=True); time.sleep(0.02)"
+    ).submit()
     agent.start(stdout=into)
     os.close(into)
     agent.started()
@@ -149,7 +160,9 @@ def test_oom_kill_is_reported(make_agent: Make) -> None:
     group = above / f"reknit-test-{os.getpid()}"
     try:
         group.mkdir()
-        limit = group / ("memory.limit_in_bytes" if (group / "memory.limit_in_bytes").exists() else "memory.max")
+        limit = group / (
+            "memory.limit_in_bytes" if (group / "memory.limit_in_bytes").exists() else "memory.max"
+        )
         limit.write_text(str(150 * 1024 * 1024))
     except OSError as error:
         pytest.skip(f"cgroups cannot be made here: {error}")
@@ -178,19 +191,33 @@ def test_oom_kill_is_reported(make_agent: Make) -> None:
 
 
 @pytest.mark.slow
-def test_agent_exits_when_forkserver_repeatedly_fails_to_start(make_agent: Make, tmp_path: Path) -> None:
+def test_agent_exits_when_forkserver_repeatedly_fails_to_start(
+    make_agent: Make, tmp_path: Path
+) -> None:
     (tmp_path / "deadly.py").write_text("import os; os._exit(3)")
-    agent = make_agent(FOREVER).submit().start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
+    agent = (
+        make_agent(FOREVER)
+        .submit()
+        .start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
+    )
     assert agent.wait() == 1
     assert agent.output().count("failed to start") >= 5
     assert "not restarting it after 5 consecutive failures" in agent.output()
 
 
 @pytest.mark.slow
-def test_agent_notices_forkserver_that_exits_before_first_fork(make_agent: Make, tmp_path: Path) -> None:
-    (tmp_path / "deadly.py").write_text("import os; print('guard', os.getppid(), flush=True); os._exit(3)")
-    agent = make_agent(FOREVER).start({"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"})
-    guard = int(until(lambda: re.search(r"guard (\d+)\n", agent.output()), "the forkserver has started")[1])
+def test_agent_notices_forkserver_that_exits_before_first_fork(
+    make_agent: Make, tmp_path: Path
+) -> None:
+    (tmp_path / "deadly.py").write_text(
+        "import os; print('guard', os.getppid(), flush=True); os._exit(3)"
+    )
+    agent = make_agent(FOREVER).start(
+        {"PYTHONPATH": str(tmp_path), "REKNIT_PRELOAD_MODULES": "deadly"}
+    )
+    guard = int(
+        until(lambda: re.search(r"guard (\d+)\n", agent.output()), "the forkserver has started")[1]
+    )
     until(lambda: not alive(guard), "the orphan guard has exited")
     agent.submit()
     outcome = until(lambda: re.search(r"\] runs|failed to start", agent.output()), "the first fork")

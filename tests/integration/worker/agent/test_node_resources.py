@@ -20,7 +20,12 @@ def group(directory: Path, **files: object) -> None:
 def test_free_memory_uses_tightest_enclosing_cgroup(tmp_path: Path) -> None:
     root, own = tmp_path / "cgroup", tmp_path / "own"
     own.write_text("0::/pod/container\n")
-    group(root / "pod", memory__max=900 * MIB, memory__current=800 * MIB, memory__stat=f"inactive_file {50 * MIB}")
+    group(
+        root / "pod",
+        memory__max=900 * MIB,
+        memory__current=800 * MIB,
+        memory__stat=f"inactive_file {50 * MIB}",
+    )
     group(root / "pod/container", memory__max="max", memory__current=700 * MIB, memory__stat="")
     assert free_memory(root, own) == 150 * MIB, "the page cache counts as free"
     group(root / "pod/container", memory__max=720 * MIB)

@@ -1,4 +1,6 @@
-"""Tests that no worker or descendant process survives when any of a node's processes is killed with SIGKILL."""
+"""Tests that no worker or descendant process survives when any of a node's processes is killed with
+SIGKILL.
+"""
 
 import os
 import signal
@@ -13,8 +15,8 @@ from support.agents import AgentUnderTest, alive, until
 
 Make = Callable[..., AgentUnderTest]
 
-# The script starts a plain child, a child in its own session, children orphaned by a shell, and a child that forks
-# twice and calls setsid() without exec.
+# The script starts a plain child, a child in its own session, children orphaned by a shell, and a
+# child that forks twice and calls setsid() without exec.
 FAMILY = """
 import json, os, subprocess, sys, time
 me = json.loads(os.environ["REKNIT_WORKER"])["worker"]
@@ -35,13 +37,19 @@ if os.fork() == 0:
 os.wait()
 print("family", flush=True)
 time.sleep({lives})
-""".replace("{seen}", "1.2")  # The agent learns a process's owner by scanning the process table once a second.
+""".replace(
+    "{seen}", "1.2"
+)  # The agent learns a process's owner by scanning the process table once a second.
 LASTING = FAMILY.replace("{lives}", "1000")
 
 
 def children(agent: AgentUnderTest, worker: str = "*") -> set[int]:
     """Return the PIDs of live processes that the scripts started."""
-    return {pid for file in agent.directory.glob(f"{worker}.*") if (pid := _number(file.suffix)) and alive(pid)}
+    return {
+        pid
+        for file in agent.directory.glob(f"{worker}.*")
+        if (pid := _number(file.suffix)) and alive(pid)
+    }
 
 
 def _number(suffix: str) -> int:
@@ -49,8 +57,13 @@ def _number(suffix: str) -> int:
 
 
 def ready(agent: AgentUnderTest, families: int) -> set[int]:
-    """Wait until `families` scripts have started their children, and return the node's live PIDs."""
-    until(lambda: agent.output().count("family") == families, "the scripts have started their children")
+    """Wait until `families` scripts have started their children, and return the node's live
+    PIDs.
+    """
+    until(
+        lambda: agent.output().count("family") == families,
+        "the scripts have started their children",
+    )
     return {p.pid for p in agent.descendants()}
 
 
@@ -82,7 +95,8 @@ def test_no_process_survives_sigkill(make_agent: Make, victim: str) -> None:
     if victim.startswith("agent"):
         until(lambda: not any(map(alive, pids)), "all processes are gone", 1.0)
         return
-    # The agent survives, reports the deaths and restarts the workers. Only the resource tracker remains.
+    # The agent survives, reports the deaths and restarts the workers. Only the resource tracker
+    # remains.
     until(lambda: sum(map(alive, pids)) == 1, "all processes are gone", 2.0)
     assert {agent.event(WorkerExited, 1).code, agent.event(WorkerExited, 2).code} == {-9}
     agent.wait_for_output("died because the forkserver")
@@ -114,7 +128,11 @@ def test_children_of_killed_worker_exit_before_replacement_starts(make_agent: Ma
 @pytest.mark.parametrize("end", ["sigterm", "script exits"])
 @pytest.mark.slow
 def test_no_process_survives_graceful_exit(make_agent: Make, end: str) -> None:
-    agent = make_agent(LASTING if end == "sigterm" else FAMILY.replace("{lives}", "0.5")).submit().start()
+    agent = (
+        make_agent(LASTING if end == "sigterm" else FAMILY.replace("{lives}", "0.5"))
+        .submit()
+        .start()
+    )
     pids = ready(agent, 1)
     if end == "sigterm":
         agent.signal(signal.SIGTERM)
@@ -156,5 +174,6 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
         assert not any(map(alive, mine))
     agent.signal(signal.SIGTERM)
     assert agent.wait() == 0
-    assert len(list(Path("/dev/shm").iterdir())) <= shm + 2  # Other processes on this machine also use /dev/shm.
+    # Other processes on this machine also use /dev/shm.
+    assert len(list(Path("/dev/shm").iterdir())) <= shm + 2
     assert len(agent.events(WorkerStarted)) == kills + 1

@@ -62,7 +62,9 @@ def test_output_is_split_into_lines(tmp_path: Path) -> None:
     log.close("w0-1")
     state_files.writer.flush()
     os.close(fd)
-    assert err.getvalue() == b"".join(b"[w0-1] %s\n" % x for x in (b"one", b"two", b"three", b"10%", b"20%", b"end"))
+    assert err.getvalue() == b"".join(
+        b"[w0-1] %s\n" % x for x in (b"one", b"two", b"three", b"10%", b"20%", b"end")
+    )
     assert out.getvalue() == b""
     assert (tmp_path / "logs" / "w0-1.log").read_bytes() == b"one\ntwo\r\nthree\n10%\r20%\rend"
 
@@ -133,7 +135,11 @@ def test_log_rotates_when_full_and_keeps_previous_file(tmp_path: Path) -> None:
     log.close()
     state_files.writer.flush()
     assert sorted(p.name for p in tmp_path.iterdir()) == ["w.log", "w.log.1"]
-    lines = [int(line[:3]) for name in ("w.log.1", "w.log") for line in (tmp_path / name).read_text().splitlines()]
+    lines = [
+        int(line[:3])
+        for name in ("w.log.1", "w.log")
+        for line in (tmp_path / name).read_text().splitlines()
+    ]
     assert lines == list(range(lines[0], 101))
     assert all((tmp_path / name).stat().st_size <= 1000 for name in ("w.log", "w.log.1"))
 

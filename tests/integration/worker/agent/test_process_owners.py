@@ -11,14 +11,26 @@ def row(parent: int, session: int, started: int = 1, state: str = "S") -> Entry:
 
 
 def base() -> dict[int, Entry]:
-    return {1: row(0, 1), 5: row(1, 5), GUARD: row(5, GUARD), FORK: row(GUARD, GUARD), A: row(FORK, A), B: row(FORK, B)}
+    return {
+        1: row(0, 1),
+        5: row(1, 5),
+        GUARD: row(5, GUARD),
+        FORK: row(GUARD, GUARD),
+        A: row(FORK, A),
+        B: row(FORK, B),
+    }
 
 
 def left_by_a(
-    table: dict[int, Entry], owners: ProcessOwners | None = None, marks: dict[int, str] | None = None
+    table: dict[int, Entry],
+    owners: ProcessOwners | None = None,
+    marks: dict[int, str] | None = None,
 ) -> set[int]:
     table = {pid: r for pid, r in table.items() if pid != A}
-    table = {pid: row(GUARD, r.session, r.started, r.state) if r.parent == A else r for pid, r in table.items()}
+    table = {
+        pid: row(GUARD, r.session, r.started, r.state) if r.parent == A else r
+        for pid, r in table.items()
+    }
     return (owners or ProcessOwners((marks or {}).get if marks else lambda _: "")).of(
         table, "w-a", A, {"w-b": B}, GUARD
     )  # type: ignore[arg-type]

@@ -14,9 +14,22 @@ from support.buses import until
 async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record() -> None:
     published: list[Event] = []
     context = AgentContext(
-        endpoint=Endpoint(url=""), mode="restart", job="j", run="r", node="a", nproc=1, script="train.py", log_dir=""
+        endpoint=Endpoint(url=""),
+        mode="restart",
+        job="j",
+        run="r",
+        node="a",
+        nproc=1,
+        script="train.py",
+        log_dir="",
     )
-    host = Host(fork=None, share=lambda _: None, is_shared=lambda _: False, publish=published.append, report=print)
+    host = Host(
+        fork=None,
+        share=lambda _: None,
+        is_shared=lambda _: False,
+        publish=published.append,
+        report=print,
+    )
     standbys = Standbys(context, host)
 
     async def attempt(*messages: channel.StartedUp, inherits: tuple[str, ...]) -> None:

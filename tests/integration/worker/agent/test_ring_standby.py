@@ -32,7 +32,9 @@ thread.start()
 
 
 @pytest.mark.slow
-def test_replacement_worker_is_a_standby(make_agent: Callable[..., AgentUnderTest], tmp_path: Path) -> None:
+def test_replacement_worker_is_a_standby(
+    make_agent: Callable[..., AgentUnderTest], tmp_path: Path
+) -> None:
     (installed := tmp_path / "site-packages").mkdir()
     (installed / "heavy.py").write_text(HEAVY)
     (tmp_path / "sibling.py").write_text("")

@@ -65,7 +65,13 @@ def test_script_environment_matches_plain_python(make_agent: Make, tmp_path: Pat
     # The agent and the forkserver must not import these modules from the working directory.
     for name in ("ssl", "nats", "reknit", "msgspec", "uuid"):
         (tmp_path / f"{name}.py").write_text("raise ImportError('shadowed')")
-    strays = {"RANK": "7", "WORLD_SIZE": "99", "MASTER_ADDR": "10.9.9.9", "SLURM_PROCID": "5", "LOCAL_RANK": "3"}
+    strays = {
+        "RANK": "7",
+        "WORLD_SIZE": "99",
+        "MASTER_ADDR": "10.9.9.9",
+        "SLURM_PROCID": "5",
+        "LOCAL_RANK": "3",
+    }
     agent.start(strays | {"SLURM_JOB_ID": "4711", "OMP_NUM_THREADS": "3"})
     code = agent.wait()
     assert code == 0, agent.output()
@@ -108,7 +114,8 @@ def test_script_can_be_run_as_module(make_agent: Make, tmp_path: Path) -> None:
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack" / "other.py").write_text("y = 6")
     (tmp_path / "pack" / "train.py").write_text(
-        "import sys\nfrom .other import y\nprint('got', y, __name__, __package__, sys.argv, sys.path[0])"
+        "import sys\nfrom .other import y\nprint('got', y, __name__, __package__, sys.argv, "
+        "sys.path[0])"
     )
     agent.start()
     assert agent.wait() == 0, agent.output()
@@ -121,8 +128,18 @@ def test_script_can_be_run_as_module(make_agent: Make, tmp_path: Path) -> None:
     [
         ("def f():\n    raise ValueError('boom')\nf()", 1, "ValueError: boom", "ValueError: boom"),
         ("def f(:\n    pass", 1, "SyntaxError: invalid syntax", "SyntaxError: invalid syntax"),
-        ("import no_such_module", 1, "No module named 'no_such_module'", "ModuleNotFoundError: No module"),
-        ("import argparse\nargparse.ArgumentParser().parse_args(['--no'])", 2, "unrecognized arguments: --no", None),
+        (
+            "import no_such_module",
+            1,
+            "No module named 'no_such_module'",
+            "ModuleNotFoundError: No module",
+        ),
+        (
+            "import argparse\nargparse.ArgumentParser().parse_args(['--no'])",
+            2,
+            "unrecognized arguments: --no",
+            None,
+        ),
         (None, 1, "No such file or directory", "FileNotFoundError"),
         ("raise SystemExit('no data')", 1, "no data", None),
         ("import os\nos._exit(7)", 7, "", None),
@@ -186,7 +203,8 @@ def test_failure_is_reported_through_current_session(make_agent: Make, tmp_path:
 
 def test_rejection_by_job_is_not_reported_as_script_failure(make_agent: Make) -> None:
     agent = make_agent(
-        "from reknit._utils.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job has 0')"
+        "from reknit._utils.errors import RefusedByJob\nraise RefusedByJob('seed is 1, the job "
+        "has 0')"
     ).submit()
     agent.start()
     assert "seed is 1" in agent.event(WorkerExited).stderr_tail
@@ -209,7 +227,8 @@ def test_torch_is_preloaded_without_background_threads(make_agent: Make) -> None
     from reknit.worker.agent.preload import WARM
 
     agent.start({"REKNIT_PRELOAD_MODULES": ",".join(WARM)})
-    assert agent.wait(100.0) == 0, agent.output()  # Importing torch is slow when tests run in parallel.
+    # Importing torch is slow when tests run in parallel.
+    assert agent.wait(100.0) == 0, agent.output()
     reported = agent.output()
     assert reported.count("tasks 1 warm True threads 2") == 2, reported
     assert "running in the forkserver" not in reported
@@ -263,7 +282,9 @@ def test_worker_context_is_passed_in_environment(make_agent: Make) -> None:
     line = next(line for line in agent.output().splitlines() if "context" in line)
     context = msgspec.json.decode(line.split("context ")[1], type=WorkerContext)
     started = agent.started()
-    assert Path(context.sources).is_absolute(), "the path must be in the agent's temporary directory"
+    assert Path(context.sources).is_absolute(), (
+        "the path must be in the agent's temporary directory"
+    )
     assert context.asked_at > 0, "the time of the spawn request must be set"
     assert len(context.memory) == 2, "there must be two snapshot files"
     assert msgspec.structs.replace(context, sources="", asked_at=0, memory=()) == WorkerContext(

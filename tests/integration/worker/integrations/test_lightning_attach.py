@@ -1,4 +1,6 @@
-"""The private APIs of Lightning that reknit uses, and the parts of `reknit.lightning` that need no job."""
+"""The private APIs of Lightning that reknit uses, and the parts of `reknit.lightning` that need no
+job.
+"""
 
 from __future__ import annotations
 
@@ -69,19 +71,30 @@ def test_attach_rejects_another_object() -> None:
 
 def test_unsupported_settings_are_rejected(package: Any) -> None:
     with pytest.raises(UsageError, match="starts processes"):
-        api._check_strategy(package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package)
+        api._check_strategy(
+            package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package
+        )
     with pytest.raises(UsageError, match="StochasticWeightAveraging"):
-        api._check_setup(package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package)
+        api._check_setup(
+            package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package
+        )
 
 
-def test_only_the_last_and_the_newest_checkpoint_are_the_latest(package: Any, tmp_path: Path) -> None:
+def test_only_the_last_and_the_newest_checkpoint_are_the_latest(
+    package: Any, tmp_path: Path
+) -> None:
     names = ["own/old.ckpt", "own/new.ckpt", "own/last.ckpt", "other/last.ckpt"]
     for time, name in enumerate(names):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
         os.utime(name, (time, time))
-    files = CheckpointFiles(package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")]))
-    assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == ["own/new.ckpt", "own/last.ckpt"]
+    files = CheckpointFiles(
+        package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")])
+    )
+    assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == [
+        "own/new.ckpt",
+        "own/last.ckpt",
+    ]
 
 
 def test_checkpoint_of_a_slurm_requeue_is_the_latest(package: Any, tmp_path: Path) -> None:
@@ -105,14 +118,32 @@ def test_unpack_calls_only_the_constructors_of_containers() -> None:
         batches.unpack(("builtins", "print", []))
 
 
-@pytest.mark.parametrize(("num_nodes", "devices", "declared"), [(2, 2, 4), (1, 4, None), (1, 1, None), (3, 2, None)])
+@pytest.mark.parametrize(
+    ("num_nodes", "devices", "declared"), [(2, 2, 4), (1, 4, None), (1, 1, None), (3, 2, None)]
+)
 def test_layout_follows_the_job(
-    package: Any, monkeypatch: pytest.MonkeyPatch, num_nodes: int, devices: int, declared: int | None
+    package: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    num_nodes: int,
+    devices: int,
+    declared: int | None,
 ) -> None:
-    variables = {"TORCHELASTIC_RUN_ID": 0, "WORLD_SIZE": 6, "LOCAL_WORLD_SIZE": 2, "RANK": 0, "LOCAL_RANK": 0}
+    variables = {
+        "TORCHELASTIC_RUN_ID": 0,
+        "WORLD_SIZE": 6,
+        "LOCAL_WORLD_SIZE": 2,
+        "RANK": 0,
+        "LOCAL_RANK": 0,
+    }
     for name, value in variables.items():
         monkeypatch.setenv(name, str(value))
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # Lightning's launcher would change the threads of this process.
-    trainer = package.Trainer(accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices)
+    # Lightning's launcher would change the threads of this process.
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    trainer = package.Trainer(
+        accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices
+    )
     assert topology.match_world_size(trainer) == declared
-    assert trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"]) == 6
+    assert (
+        trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"])
+        == 6
+    )

@@ -1,4 +1,6 @@
-"""The world sizes that are reported for the settings of a Lightning Trainer, which is not started."""
+"""The world sizes that are reported for the settings of a Lightning Trainer, which is not
+started.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ class Training:
         options = {"strategy": "ddp", "accumulate_grad_batches": 2, **options}
         self.trainer = self.package.Trainer(accelerator="cpu", devices=1, logger=False, **options)
         self.trainer.strategy.connect(self.module)
-        handle: Any = SimpleNamespace(batch_planner=BatchPlanner(Group(), lambda _: None), resizable=resizable)
+        handle: Any = SimpleNamespace(
+            batch_planner=BatchPlanner(Group(), lambda _: None), resizable=resizable
+        )
         settings = BatchSettings(self.trainer, handle, None)
         settings.adapt_to(self.loader)
         return settings
@@ -85,14 +89,17 @@ def test_manual_optimization_fixes_size(training: Training) -> None:
 
 
 @pytest.mark.parametrize(
-    ("interval", "frequency", "sizes"), [("step", 2, (1,)), ("step", 1, (1, 2)), ("epoch", 2, (1, 2))]
+    ("interval", "frequency", "sizes"),
+    [("step", 2, (1,)), ("step", 1, (1, 2)), ("epoch", 2, (1, 2))],
 )
 def test_frequency_in_batches_fixes_size(
     training: Training, interval: str, frequency: int, sizes: tuple[int, ...]
 ) -> None:
     settings = training.prepare()
     scheduler = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.zeros(1)]), 1)
-    config = training.package.utilities.types.LRSchedulerConfig(scheduler, interval=interval, frequency=frequency)
+    config = training.package.utilities.types.LRSchedulerConfig(
+        scheduler, interval=interval, frequency=frequency
+    )
     training.trainer.strategy.lr_scheduler_configs = [config]
     settings.start_training()
     assert training.usable.sizes == sizes
@@ -118,6 +125,9 @@ def test_unknown_batch_size_fixes_size_unless_declared(training: Training) -> No
 def test_accumulation_of_one_prevents_growth_unless_declared(training: Training) -> None:
     training.prepare(accumulate_grad_batches=1)
     training.assert_fixed("reknit.accumulation_steps(global_batch_size=4, micro_batch_size=1)")
-    assert reknit.accumulation_steps(global_batch_size=4, micro_batch_size=1) == training.loader.batch_size
+    assert (
+        reknit.accumulation_steps(global_batch_size=4, micro_batch_size=1)
+        == training.loader.batch_size
+    )
     training.prepare(accumulate_grad_batches=1)
     assert training.usable.sizes == (1, 2, 4)

@@ -1,4 +1,6 @@
-"""`reknit.transformers.attach` outside a job, its probes, and its checks of the Trainer's settings."""
+"""`reknit.transformers.attach` outside a job, its probes, and its checks of the Trainer's
+settings.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +20,13 @@ pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 def create_trainer(directory: Path, **options: Any) -> Any:
     import transformers
 
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=8, n_embd=4, n_layer=1, n_head=1))
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(vocab_size=8, n_embd=4, n_layer=1, n_head=1)
+    )
     data = [{"input_ids": torch.arange(4), "labels": torch.arange(4)}] * 4
-    args = transformers.TrainingArguments(str(directory), use_cpu=True, report_to="none", max_steps=1, **options)
+    args = transformers.TrainingArguments(
+        str(directory), use_cpu=True, report_to="none", max_steps=1, **options
+    )
     return transformers.Trainer(model, args, train_dataset=data)
 
 
@@ -88,18 +94,29 @@ def test_collator_with_a_seed_is_named(tmp_path: Path) -> None:
         ({"accumulation_steps": 3, "max_steps": 150}, "150 steps instead of 100"),
     ],
 )
-def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(change: dict[str, int], message: str) -> None:
+def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(
+    change: dict[str, int], message: str
+) -> None:
     from reknit.worker.integrations.transformers.progress import check_plan
 
-    saved = {"global_batch": 12, "accumulation_steps": 2, "max_steps": 100, "requested_length": (-1, 1)}
+    saved = {
+        "global_batch": 12,
+        "accumulation_steps": 2,
+        "max_steps": 100,
+        "requested_length": (-1, 1),
+    }
     check_plan(saved, saved | {"max_steps": 200})
-    check_plan(saved, saved | {"max_steps": 200, "accumulation_steps": 3, "requested_length": (-1, 2)})
+    check_plan(
+        saved, saved | {"max_steps": 200, "accumulation_steps": 3, "requested_length": (-1, 2)}
+    )
     with pytest.raises(UsageError, match=message):
         check_plan(saved, saved | change)
 
 
 @pytest.mark.parametrize("sampling", ["random", "sequential", "group_by_length"])
-def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(tmp_path: Path, sampling: str) -> None:
+def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(
+    tmp_path: Path, sampling: str
+) -> None:
     from reknit.worker.integrations.transformers.resizing import fixed_size_reason
     from reknit.worker.state.batch_plan import BatchPlan
 

@@ -31,10 +31,14 @@ def service(endpoint: Endpoint) -> Iterator[ServiceProcess]:
 
 
 @pytest.fixture
-def job(endpoint: Endpoint, service: ServiceProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def job(
+    endpoint: Endpoint, service: ServiceProcess, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[str]:
     """Make this process worker w0 of a new job, and yield the job's name."""
     name = f"j{uuid.uuid4().hex[:8]}"
-    context = WorkerContext(endpoint=endpoint, job=name, run="r", node="n", worker="w0", incarnation=1)
+    context = WorkerContext(
+        endpoint=endpoint, job=name, run="r", node="n", worker="w0", incarnation=1
+    )
     monkeypatch.setenv(WORKER, to_env(context))
     bus = BusThread(endpoint, "test")
     bus.start()
@@ -91,14 +95,17 @@ def test_failed_shard_is_retried_last_and_then_reported(anywhere: str) -> None:
             shard.fail("odd")
         shard.result = shard[0]
 
-    with pytest.raises(ShardsFailed, match=r"^1 shard of lease 'l' exceeded the retry limit; .*: shard 1: odd\n"):
+    with pytest.raises(
+        ShardsFailed, match=r"^1 shard of lease 'l' exceeded the retry limit; .*: shard 1: odd\n"
+    ):
         work_on(work, do)
     assert seen == [0, 1, 2, 3, 1]
     assert work.results() == [0, None, 2, 3]
 
 
 @pytest.mark.parametrize(
-    ("result", "why"), [(lambda: 0, "which cannot be serialized"), (b"x" * 2**23, "8.0 MiB, but the limit is 4")]
+    ("result", "why"),
+    [(lambda: 0, "which cannot be serialized"), (b"x" * 2**23, "8.0 MiB, but the limit is 4")],
 )
 def test_unserializable_or_oversized_result_raises(anywhere: str, result: Any, why: str) -> None:
     with pytest.raises(StateError, match=why):
@@ -150,7 +157,9 @@ class OtherWorker:
     def take_shard(self, shards: int, source: str = "") -> None:
         """Lease the first shard and never finish it."""
         me = {"worker": "w1", "incarnation": 1, "run": "r", "lease": "l"}
-        self.bus.publish(self.job, WorkerLeasing(node="n", shards=shards, items=shards, source=source, **me))
+        self.bus.publish(
+            self.job, WorkerLeasing(node="n", shards=shards, items=shards, source=source, **me)
+        )
         self.bus.publish(self.job, ShardsReported(want=1, **me))
         wait_until(lambda: self.granted, "the other worker has leased a shard")
 
@@ -169,7 +178,8 @@ def test_idle_worker_takes_over_shard_of_dead_worker(other: OtherWorker) -> None
     other.take_shard(5)
     seen = []
     timer = threading.Timer(
-        0.0, lambda: (wait_until(lambda: len(seen) == 4, "the remaining shards are done"), other.die())
+        0.0,
+        lambda: (wait_until(lambda: len(seen) == 4, "the remaining shards are done"), other.die()),
     )
     timer.start()
     for shard in reknit.lease("l", range(5)):
@@ -212,10 +222,14 @@ def test_lease_survives_service_restarts_and_duplicate_service(
         assert sorted(work_on(reknit.lease("l", range(300)), kill)) == list(range(300))
 
 
-@pytest.mark.parametrize("kind", [lambda ids: ids, torch.Tensor.numpy, list, lambda ids: ids.numpy().astype(str)])
+@pytest.mark.parametrize(
+    "kind", [lambda ids: ids, torch.Tensor.numpy, list, lambda ids: ids.numpy().astype(str)]
+)
 def test_reordered_array_has_different_digest(kind: Callable[[Any], Any]) -> None:
     ids = torch.arange(20)
-    first, same, other = (lease_api._digest(kind(one), range(20)) for one in (ids, ids.clone(), ids.flip(0)))
+    first, same, other = (
+        lease_api._digest(kind(one), range(20)) for one in (ids, ids.clone(), ids.flip(0))
+    )
     assert first == same != other
 
 

@@ -1,4 +1,6 @@
-"""Tests for the data cache behind `reknit.open`: files are fetched once, shared between nodes and verified."""
+"""Tests for the data cache behind `reknit.open`: files are fetched once, shared between nodes and
+verified.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ class Node:
         )
         self.server = FileServer(self.context)
         self.listener = Listener("j", f"{name}-0", "s", "127.0.0.1", self._arrived)
-        self.member = Member(worker=f"{name}-0", incarnation=1, node=name, pid=1, address=self.listener.address)
+        self.member = Member(
+            worker=f"{name}-0", incarnation=1, node=name, pid=1, address=self.listener.address
+        )
         self.files = Files(self.context)
 
     def _arrived(self) -> None:
@@ -145,7 +149,8 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
     owners = rank_nodes(address, "abc")[:2]
     a.read(address)
     wait_until(
-        lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners), "both owners have the file"
+        lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners),
+        "both owners have the file",
     )
     # The node may still be writing to its directory, so the removal must be atomic.
     cluster.nodes[owners[1]].directory.rename(cluster.directory / "lost")
@@ -159,7 +164,8 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
 def test_corrupted_local_copy_is_not_returned(cluster: Cluster) -> None:
     a, b = cluster.add_node("a"), cluster.add_node("b")
     cluster.read_all(a)
-    for node in (a, b):  # Simulate a power failure that keeps the file names but loses the contents.
+    # Simulate a power failure that keeps the file names but loses the contents.
+    for node in (a, b):
         for file in node.directory.glob("data/*/*"):
             size = file.stat().st_size
             file.unlink()
@@ -170,7 +176,9 @@ def test_corrupted_local_copy_is_not_returned(cluster: Cluster) -> None:
             assert file.read() == cluster.content(number)
 
 
-def test_corrupted_peer_copy_is_fetched_elsewhere(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupted_peer_copy_is_fetched_elsewhere(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a, b = cluster.add_node("a"), cluster.add_node("b")
     cluster.read_all(a)
     wait_until(lambda: len(list(b.directory.glob("data/*/*"))) == FILES, "node b has all files")
@@ -193,7 +201,9 @@ def test_cache_directory_can_be_deleted_during_reads(cluster: Cluster) -> None:
     try:
         for _ in range(8):
             for number in range(FILES):
-                assert node.read(str(cluster.directory / "kept" / f"{number}")) == cluster.content(number)
+                assert node.read(str(cluster.directory / "kept" / f"{number}")) == cluster.content(
+                    number
+                )
     finally:
         over.set()
         deleting.join()
@@ -259,7 +269,9 @@ def test_open_accepts_local_paths(cluster: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_flaky_object_store_is_retried_and_cached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flaky_object_store_is_retried_and_cached(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from support.servers.object_server import BUCKET, ObjectServer
 
     server = ObjectServer()
@@ -293,7 +305,8 @@ def test_cache_evicts_least_recently_used_files(tmp_path: Path) -> None:
     old = 1_000_000_000
     for number in range(50):
         file, digest = disk.add(
-            [name_of("r", str(number))], lambda file, n=number: file.write(random.Random(n).randbytes(9000))
+            [name_of("r", str(number))],
+            lambda file, n=number: file.write(random.Random(n).randbytes(9000)),
         )
         file.close()
         os.utime(tmp_path / "data" / digest[:2] / digest, (old + number, old + number))
@@ -340,4 +353,6 @@ def test_partial_file_of_killed_writer_is_never_read(tmp_path: Path) -> None:
 def test_removing_node_moves_only_its_own_files() -> None:
     for number in range(200):
         before = rank_nodes(f"s3://b/{number}", ["a", "b", "c", "d"])
-        assert rank_nodes(f"s3://b/{number}", ["a", "b", "d"]) == [node for node in before if node != "c"]
+        assert rank_nodes(f"s3://b/{number}", ["a", "b", "d"]) == [
+            node for node in before if node != "c"
+        ]

@@ -1,4 +1,6 @@
-"""Tests that fault injection flips exactly the requested bit, at the requested time, and only if allowed."""
+"""Tests that fault injection flips exactly the requested bit, at the requested time, and only if
+allowed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ class Harness:
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.model(torch.randn(4, 5)).square().sum().backward()
         self.optimizer.step()
-        self.chaos = FaultInjector("w", Tracked(model=self.model, optimizer=self.optimizer), allowed=allowed)
+        self.chaos = FaultInjector(
+            "w", Tracked(model=self.model, optimizer=self.optimizer), allowed=allowed
+        )
         self.before = self.bits()
 
     def bits(self) -> dict[str, bytes]:
@@ -39,7 +43,9 @@ class Harness:
         """Return the number of flipped bits for each changed tensor."""
         count = {}
         for name, now in self.bits().items():
-            bits = np.unpackbits(np.frombuffer(now, np.uint8) ^ np.frombuffer(self.before[name], np.uint8)).sum()
+            bits = np.unpackbits(
+                np.frombuffer(now, np.uint8) ^ np.frombuffer(self.before[name], np.uint8)
+            ).sum()
             if bits:
                 count[name] = int(bits)
         return count
@@ -50,7 +56,9 @@ class Harness:
 
 def as_result(gradient: np.ndarray) -> Any:
     size = len(gradient)
-    return SimpleNamespace(buffer=gradient, on_device=None, shape=Shape((Section("f4", 0, size, gradients=True),)))
+    return SimpleNamespace(
+        buffer=gradient, on_device=None, shape=Shape((Section("f4", 0, size, gradients=True),))
+    )
 
 
 def test_weight_bit_is_flipped_immediately() -> None:
@@ -73,7 +81,9 @@ def test_moments_target_does_not_touch_weights_or_step_counts() -> None:
         assert name.endswith(("exp_avg", "exp_avg_sq"))
 
 
-def test_request_is_ignored_for_other_worker_or_without_allow_chaos(capfd: pytest.CaptureFixture[str]) -> None:
+def test_request_is_ignored_for_other_worker_or_without_allow_chaos(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     harness = Harness()
     harness.request("v")
     assert harness.changed() == {}
@@ -118,13 +128,21 @@ def test_injection_does_not_change_global_rng_state() -> None:
     for target in ("weights", "moments"):
         harness.request(target=target)
     flip(memoryview(bytearray(4)))
-    assert (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == states
+    assert (
+        random.getstate(),
+        np.random.get_state()[1].tolist(),
+        torch.get_rng_state().tolist(),
+    ) == states
 
 
-def test_moments_target_warns_when_optimizer_has_no_state(capfd: pytest.CaptureFixture[str]) -> None:
+def test_moments_target_warns_when_optimizer_has_no_state(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     model = torch.nn.Linear(2, 2)
     chaos = FaultInjector(
-        "w", Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)), allowed=True
+        "w",
+        Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)),
+        allowed=True,
     )
     chaos.on_request(ChaosRequested(worker="w", fault="flip-bit", target="moments"))
     assert chaos.injected == []

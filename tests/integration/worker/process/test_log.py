@@ -70,8 +70,12 @@ def test_log_accepts_scalars_and_keeps_no_tensor(recorder: metrics.Recorder) -> 
     assert recorder.take_new() == {"a": 1.0}
 
 
-@pytest.mark.parametrize("value", ["1", None, torch.ones(2), torch.tensor(1j), torch.ones(1, device="meta")])
-def test_log_rejects_other_values_and_frameworks_skip_them(recorder: metrics.Recorder, value: Any) -> None:
+@pytest.mark.parametrize(
+    "value", ["1", None, torch.ones(2), torch.tensor(1j), torch.ones(1, device="meta")]
+)
+def test_log_rejects_other_values_and_frameworks_skip_them(
+    recorder: metrics.Recorder, value: Any
+) -> None:
     with pytest.raises(UsageError, match="the metric 'bad'"):
         reknit.log(bad=value)
     metrics.log_scalars({"bad": value, "good": 1})
@@ -88,4 +92,9 @@ def test_number_of_metrics_is_bounded(recorder: metrics.Recorder) -> None:
 
 def test_log_does_not_synchronize_the_device() -> None:
     path = os.pathsep.join([str(Path(__file__).parents[3]), *sys.path])
-    subprocess.run([sys.executable, "-c", ON_DEVICE], env=os.environ | {"PYTHONPATH": path}, check=True, timeout=300)
+    subprocess.run(
+        [sys.executable, "-c", ON_DEVICE],
+        env=os.environ | {"PYTHONPATH": path},
+        check=True,
+        timeout=300,
+    )

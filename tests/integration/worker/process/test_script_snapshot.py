@@ -1,4 +1,6 @@
-"""Tests that a worker started later runs the script and its modules as they were at the start of the run."""
+"""Tests that a worker started later runs the script and its modules as they were at the start of
+the run.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +38,18 @@ print(script_snapshot.digests(texts))
 
 @pytest.mark.parametrize("after", ["other", "broken", "gone"])
 def test_later_edits_are_not_executed(tmp_path: Path, after: str) -> None:
-    script, helper, part = tmp_path / "train.py", tmp_path / "helper.py", tmp_path / "pack" / "part.py"
+    script, helper, part = (
+        tmp_path / "train.py",
+        tmp_path / "helper.py",
+        tmp_path / "pack" / "part.py",
+    )
     part.parent.mkdir()
-    files = {script: SCRIPT, helper: "factor = 1", part: "value = 1", part.with_name("__init__.py"): ""}
+    files = {
+        script: SCRIPT,
+        helper: "factor = 1",
+        part: "value = 1",
+        part.with_name("__init__.py"): "",
+    }
     for file, text in files.items():
         file.write_text(text)
 
@@ -56,14 +67,18 @@ def test_later_edits_are_not_executed(tmp_path: Path, after: str) -> None:
             case "other":
                 file.write_text(files[file].replace("1", "2"))
                 if file is not script:  # Also create bytecode for the edited source.
-                    subprocess.run([sys.executable, "-m", "compileall", "-q", str(file)], check=True)
+                    subprocess.run(
+                        [sys.executable, "-m", "compileall", "-q", str(file)], check=True
+                    )
             case "broken":
                 file.write_text("def (")
             case "gone" if file is not script:
                 file.unlink()
     then = run("later")
     assert then[0] == first[0] == "rate 1 1 1"
-    assert then[1] == first[1], "the worker must register with the digests of the source that it runs"
+    assert then[1] == first[1], (
+        "the worker must register with the digests of the source that it runs"
+    )
     assert then[2] == str(["helper.py", "part.py"] + ["train.py"] * (after != "gone"))
 
 
@@ -71,15 +86,22 @@ def test_digests_ignore_line_endings() -> None:
     assert script_snapshot.digests({"/a/x.py": b"a = 1\r\nb\r\n"}) == script_snapshot.digests(
         {"/b/x.py": b"a = 1\nb\n"}
     )
-    assert script_snapshot.digests({"/a/x.py": b"a = 1"}) != script_snapshot.digests({"/a/x.py": b"a = 2"})
+    assert script_snapshot.digests({"/a/x.py": b"a = 1"}) != script_snapshot.digests(
+        {"/a/x.py": b"a = 2"}
+    )
 
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [(b"for x in y:\n    a()\n    b()\n", b"for x in y:\n    a()\nb()\n"), (b"a = ' '", b"a = '  '")],
+    [
+        (b"for x in y:\n    a()\n    b()\n", b"for x in y:\n    a()\nb()\n"),
+        (b"a = ' '", b"a = '  '"),
+    ],
 )
 def test_digests_differ_when_white_space_changes_the_meaning(first: bytes, second: bytes) -> None:
-    assert script_snapshot.digests({"/a/x.py": first}) != script_snapshot.digests({"/a/x.py": second})
+    assert script_snapshot.digests({"/a/x.py": first}) != script_snapshot.digests(
+        {"/a/x.py": second}
+    )
 
 
 def test_is_user_file_imports_nothing() -> None:

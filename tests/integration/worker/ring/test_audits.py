@@ -1,4 +1,6 @@
-"""Tests over real sockets that redundant computation evicts faulty workers in time and never evicts healthy ones."""
+"""Tests over real sockets that redundant computation evicts faulty workers in time and never evicts
+healthy ones.
+"""
 
 from __future__ import annotations
 
@@ -38,26 +40,40 @@ def baseline() -> str:
 
 def evicted(rings: Rings) -> set[str]:
     """Return the names of the workers that any member has reported as evicted."""
-    return {e.worker for w in rings.workers.values() for e in w.sink.events if isinstance(e, WorkerRefused)}
+    return {
+        e.worker
+        for w in rings.workers.values()
+        for e in w.sink.events
+        if isinstance(e, WorkerRefused)
+    }
 
 
 @pytest.mark.parametrize("others", [["a"], ["a", "b"]])
 def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
-    """The worker catches up and then computes every slot incorrectly. None of its results is committed."""
+    """The worker catches up and then computes every slot incorrectly.
+
+    None of its results is committed.
+    """
     for name in others:
-        rings.add(FakeWorker(name, slots=SLOTS, total=3000)).hold = lambda _step, _slot: time.sleep(0.0005)
+        rings.add(FakeWorker(name, slots=SLOTS, total=3000)).hold = lambda _step, _slot: time.sleep(
+            0.0005
+        )
     rings.world(others)
     wait_until(lambda: rings.workers["a"].driver.state.step > 10)
     new = rings.add(FakeWorker("new", slots=SLOTS, total=3000, seed=7))
     new.hold = lambda step, _slot: setattr(new, "wrong_from", min(new.wrong_from, step))
-    wait_until(lambda: new.driver.state.up_to_date and len(new.applied) > 3, what="the new worker has caught up")
+    wait_until(
+        lambda: new.driver.state.up_to_date and len(new.applied) > 3,
+        what="the new worker has caught up",
+    )
     rings.world([*others, "new"], planned=True)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in rings.workers.values()))
     plan = Plan(2, 1, split(SLOTS, [*others, "new"]))
     for worker in rings.workers.values():
         worker.driver.send(ev.PlanReceived(plan))
     wait_until(lambda: isinstance(new.error, RefusedByJob), what="the new worker is evicted")
-    # Each worker reaches the verdict in its own thread, so the new worker can fail before another one reports it.
+    # Each worker reaches the verdict in its own thread, so the new worker can fail before another
+    # one reports it.
     wait_until(lambda: evicted(rings), what="the eviction is reported")
     assert evicted(rings) == {"new"}
     assert isinstance(new.error, RefusedByJob)
@@ -69,8 +85,12 @@ def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
     ("faulty_while_catching_up", "idle_steps", "checked"),
     [(False, 0, [0, 3, 11]), (True, 0, [0, 1, 2, 4, 8]), (False, 20, [0, 1, 2, 4, 8])],
 )
-def test_joining_worker_checks_itself_while_it_catches_up(rings, faulty_while_catching_up, idle_steps, checked):
-    """`checked` has the steps in which the ring checks slots, counted from the first slot of the new worker."""
+def test_joining_worker_checks_itself_while_it_catches_up(
+    rings, faulty_while_catching_up, idle_steps, checked
+):
+    """`checked` has the steps in which the ring checks slots, counted from the first slot of the
+    new worker.
+    """
     old = rings.add(FakeWorker("a", slots=SLOTS, total=3000))
     gate = old.pause_at(40, SLOTS - 2)
     rings.world(["a"])
@@ -86,7 +106,9 @@ def test_joining_worker_checks_itself_while_it_catches_up(rings, faulty_while_ca
         wait_until(lambda step=step: old.paused and step - 1 in new.applied)
     new.wrong_from = 3000
     replayed = [line.split()[1] for line in new.trail if line.startswith("audit")]
-    assert replayed[:3] == [f"{start + n}.{SLOTS - 1}" for n in range(1 if faulty_while_catching_up else 3)]
+    assert replayed[:3] == [
+        f"{start + n}.{SLOTS - 1}" for n in range(1 if faulty_while_catching_up else 3)
+    ]
 
     start += idle_steps
     rings.world(["a", "new"], planned=True)
@@ -96,18 +118,24 @@ def test_joining_worker_checks_itself_while_it_catches_up(rings, faulty_while_ca
     gate.set()
     wait_until(lambda: old.paused)
     first = new.computed[0][0]
-    audited = [int(line.split()[1].partition(".")[0]) for line in old.trail if line.startswith("audit")]
+    audited = [
+        int(line.split()[1].partition(".")[0]) for line in old.trail if line.startswith("audit")
+    ]
     assert first == start + 5
     assert [step - first for step in audited if step >= first] == checked
 
 
 def test_no_worker_is_evicted_when_two_initial_workers_disagree(rings):
-    """Having copied the initial weights from the other worker does not show which worker's CPU is faulty."""
+    """Having copied the initial weights from the other worker does not show which worker's CPU is
+    faulty.
+    """
     for seed, name in enumerate("ab"):
         rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, seed=seed))
     rings.workers["b"].wrong_from = 0
     rings.world(["a", "b"])
-    wait_until(lambda: all(isinstance(w.error, Diverged) for w in rings.workers.values()), what="both stop")
+    wait_until(
+        lambda: all(isinstance(w.error, Diverged) for w in rings.workers.values()), what="both stop"
+    )
     assert evicted(rings) == set()
 
 
@@ -123,7 +151,9 @@ def test_death_during_audited_step_evicts_no_worker(rings, baseline, seed):
     wait_until(lambda: victim.paused)
     victim.kill()
     rest = [name for name in names if name != victim.name]
-    new = rings.add(FakeWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.driver.state.step == 0 else 9))
+    new = rings.add(
+        FakeWorker("new", slots=SLOTS, total=TOTAL, seed=0 if victim.driver.state.step == 0 else 9)
+    )
     rings.world([*rest, "new"])
     later = new.pause_at(20, rng.randrange(SLOTS))
     wait_until(lambda: new.paused or bool(new.outcome))

@@ -1,4 +1,6 @@
-"""Tests that rings recover from the agent's direct death notices when no new generation is published."""
+"""Tests that rings recover from the agent's direct death notices when no new generation is
+published.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def rings(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rings]:
 
 
 def send_death_notices(rings: Rings, dead: str) -> None:
-    """Send death notices for a worker, as its agent would, until all survivors have received them."""
+    """Send death notices for a worker, as its agent would, until all survivors have received
+    them.
+    """
     driver, line = rings.workers[dead].driver, LivenessLock.make()
     line.note = driver.state.generation
     line.sent()
@@ -41,7 +45,11 @@ def send_death_notices(rings: Rings, dead: str) -> None:
 
     def all_notified() -> bool:
         notices.poll(rings.latest)
-        return all(dead in w.driver.protocol.membership.dead for w in rings.workers.values() if not w.outcome)
+        return all(
+            dead in w.driver.protocol.membership.dead
+            for w in rings.workers.values()
+            if not w.outcome
+        )
 
     try:
         wait_until(all_notified, what=f"all survivors know that {dead} is dead")
@@ -60,8 +68,15 @@ def test_survivors_finish_run_in_same_generation(rings: Rings, dead: str) -> Non
         send_death_notices(rings, name)
     left = [rings.workers[name] for name in "abcd" if name not in dead]
     assert set(rings.finish([w.name for w in left])) == {baseline(0, TOTAL)}
-    assert all(w.applied == list(range(TOTAL)) and len(w.computed) == len(set(w.computed)) for w in left)
-    repairs = [(e.generation, e.without) for w in left for e in w.sink.events if isinstance(e, RingRepaired)]
+    assert all(
+        w.applied == list(range(TOTAL)) and len(w.computed) == len(set(w.computed)) for w in left
+    )
+    repairs = [
+        (e.generation, e.without)
+        for w in left
+        for e in w.sink.events
+        if isinstance(e, RingRepaired)
+    ]
     assert repairs == [(1, tuple(dead))]
     assert left[0].sink.records[-1].dead == len(dead)
 

@@ -1,4 +1,6 @@
-"""Tests that in-process rings detect, attribute and repair corrupted state before the step is committed."""
+"""Tests that in-process rings detect, attribute and repair corrupted state before the step is
+committed.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +31,17 @@ def test_flipped_weight_bit_is_repaired_by_majority(make_ring, baseline, moment,
     assert set(ring.finish()) == {baseline}
     assert done == [step]
     (reported,) = ring.events(WorkerDiverged)
-    # The next digest detects the flip: this step's, or the next step's if this one was already taken.
+    # The next digest detects the flip: this step's, or the next step's if this one was already
+    # taken.
     found = {step} if moment in ("compute", "put", "verify") else {step + 1}
     if moment == "verified" and step == 0:
         found = {0, 1}  # The digest can be taken again before slots are assigned.
-    assert (reported.worker, reported.node, reported.what, reported.by) == (victim, victim, "weights", "majority")
+    assert (reported.worker, reported.node, reported.what, reported.by) == (
+        victim,
+        victim,
+        "weights",
+        "majority",
+    )
     assert reported.step in found
     assert reported.observer != victim
     assert reported.digest != reported.right
@@ -61,13 +69,19 @@ def test_corrupted_result_is_detected_as_weight_divergence(make_ring, baseline, 
 
 
 @pytest.mark.parametrize("receiver", [1, 2])
-def test_partial_sum_corrupted_in_transit_is_not_committed(make_ring, baseline, monkeypatch, receiver):
-    """If TCP's checksum misses a bit flip in a partial sum, all workers would get the same wrong result."""
+def test_partial_sum_corrupted_in_transit_is_not_committed(
+    make_ring, baseline, monkeypatch, receiver
+):
+    """If TCP's checksum misses a bit flip in a partial sum, all workers would get the same wrong
+    result.
+    """
     ring = make_ring("abc")
     corrupted = []
     send = Reduction._forward
 
-    def corrupt_in_transit(self: Reduction, kind: Any, number: int, coverage: int, values: Any) -> None:
+    def corrupt_in_transit(
+        self: Reduction, kind: Any, number: int, coverage: int, values: Any
+    ) -> None:
         if self.step == 3 and self.route.place == receiver - 1 and not corrupted:
             corrupted.append(3)
             values[6] ^= 2  # Corrupt the data after its digest was taken, as the network would.
@@ -82,7 +96,9 @@ def test_partial_sum_corrupted_in_transit_is_not_committed(make_ring, baseline, 
 
 
 def test_result_corrupted_in_transit_is_not_committed(make_ring, baseline):
-    """The last active worker's rolling hash reveals, in the same step, a flip that TCP's checksum missed."""
+    """The last active worker's rolling hash reveals, in the same step, a flip that TCP's checksum
+    missed.
+    """
     ring = make_ring("abc")
     a = ring["a"]
     corrupted: list[int] = []
@@ -105,7 +121,10 @@ def test_result_corrupted_in_transit_is_not_committed(make_ring, baseline):
         Reduction._receive = was
     assert corrupted == [3]
     assert ring.events(WorkerDiverged) == []  # No worker diverged, because the result was rejected.
-    assert any(b.diverged and "the result of step 3 has rolling hash" in b.error for b in ring.events(RingBroken))
+    assert any(
+        b.diverged and "the result of step 3 has rolling hash" in b.error
+        for b in ring.events(RingBroken)
+    )
 
 
 @pytest.mark.parametrize(("moment", "step"), [("verified", 3), ("put", 4)])
@@ -147,7 +166,9 @@ def test_diverged_spare_does_not_disturb_active_workers(make_ring, baseline):
     assert set(ring.finish()) == {baseline}
     assert {w.worker for w in ring.events(WorkerDiverged)} == {"s"}
     for name in "ab":
-        assert len(ring[name].computed) == len(set(ring[name].computed)), "a slot was computed twice"
+        assert len(ring[name].computed) == len(set(ring[name].computed)), (
+            "a slot was computed twice"
+        )
 
 
 def test_two_diverged_workers_of_five_are_repaired(make_ring, baseline):

@@ -1,4 +1,6 @@
-"""Tests for state corruption while workers join: corrupted sources, corrupted joining workers and random faults."""
+"""Tests for state corruption while workers join: corrupted sources, corrupted joining workers and
+random faults.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from support.ring.rings import FakeWorker, wait_until
 
 
 def test_state_copied_from_corrupted_source_is_repaired(make_ring):
-    """A bit flips just before the source's state is copied, so the joining worker receives the flip too."""
+    """A bit flips just before the source's state is copied, so the joining worker receives the flip
+    too.
+    """
     ring = make_ring("abd", LONG)
     workers = [ring[n] for n in "abd"]
     go_slowly(*workers)
@@ -54,7 +58,8 @@ def test_joining_worker_corrupted_before_admission_resyncs(make_ring):
     corrupted: list[int] = []
 
     def on_phase(when: str, step: int) -> None:
-        if when == "applied" and not corrupted:  # The corruption is local; all received data is correct.
+        # The corruption is local; all received data is correct.
+        if when == "applied" and not corrupted:
             corrupted.append(step)
             joining.weights = joining.weights.copy()
             joining.weights.view(np.uint32)[9] ^= 1 << 9
@@ -80,7 +85,9 @@ def test_joining_worker_corrupted_before_admission_resyncs(make_ring):
 
 
 def test_mismatch_with_single_member_marks_run_unverified(make_ring):
-    """Only a joining worker can detect corruption in a single member, and there is no majority to decide."""
+    """Only a joining worker can detect corruption in a single member, and there is no majority to
+    decide.
+    """
     ring = make_ring("a", LONG)
     a = ring["a"]
     go_slowly(a)
@@ -100,7 +107,9 @@ def test_mismatch_with_single_member_marks_run_unverified(make_ring):
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "8"))))
 @pytest.mark.slow
 def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
-    """Each seeded history must either match the failure-free run bitwise or stop with `Diverged`."""
+    """Each seeded history must either match the failure-free run bitwise or stop with
+    `Diverged`.
+    """
     rng = random.Random(seed)
     names = "abcde"[: rng.randrange(2, 6)]
     ring = make_ring(names, LONG)
@@ -116,7 +125,9 @@ def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
                 due.pop(0)
                 moments.pop(0)
                 worker.weights = worker.weights.copy()
-                worker.weights.view(np.uint32)[rng.randrange(worker.weights.size)] ^= 1 << rng.randrange(32)
+                worker.weights.view(np.uint32)[rng.randrange(worker.weights.size)] ^= (
+                    1 << rng.randrange(32)
+                )
 
         worker.on_phase = on_phase
 
@@ -127,11 +138,15 @@ def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
     for change in range(rng.randrange(0, 4)):
         at = rng.randrange(LONG - 10)
         wait_until(
-            lambda at=at: any(w.error or w.outcome or w.driver.state.step >= at for w in ring.rings.workers.values())
+            lambda at=at: any(
+                w.error or w.outcome or w.driver.state.step >= at
+                for w in ring.rings.workers.values()
+            )
         )
         if any(w.error or w.outcome for w in ring.rings.workers.values()):
             break
-        if rng.random() < 0.5 and len(ring.names) > 2:  # Keep two workers, since a single worker cannot detect a flip.
+        # Keep two workers, since a single worker cannot detect a flip.
+        if rng.random() < 0.5 and len(ring.names) > 2:
             victim = rng.choice(ring.names)
             if any(
                 ring[n].driver.protocol.joining.has_state and ring[n].driver.state.step > 0

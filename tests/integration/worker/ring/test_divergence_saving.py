@@ -32,7 +32,9 @@ LAST = Committed(9, 1, OWNERS, StepDecision(owners=()), 77, 0)
 class Harness:
     """A model, its optimizer after one step, and a checkpointer for both."""
 
-    def __init__(self, directory: Path, *, verify: bool = True, worker: str = "w", term: int | None = None) -> None:
+    def __init__(
+        self, directory: Path, *, verify: bool = True, worker: str = "w", term: int | None = None
+    ) -> None:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(5, 7), torch.nn.BatchNorm1d(7))
         self.optimizer = torch.optim.AdamW(self.model.parameters())
@@ -40,7 +42,9 @@ class Harness:
         self.optimizer.step()
         self.tracked = tracked = Tracked(model=self.model, optimizer=self.optimizer)
         names = [name for name, _ in tracked.buffers()]
-        self.weights = WeightsDigest(tracked.parameters(), names, lambda: [t for _, t in tracked.buffers()])
+        self.weights = WeightsDigest(
+            tracked.parameters(), names, lambda: [t for _, t in tracked.buffers()]
+        )
         self.optimizers = OptimizerDigest(tracked)
         self.agreed = (self.weights.take(), self.optimizers.take())
         sink = Memory()
@@ -58,7 +62,10 @@ class Harness:
             RunRecords(directory, driver.context.job).mark(driver.context.run, has_term=False)
         driver.protocol.membership.enter_ring(world(1, *map(member, "wvs")))
         self.saving = Checkpointer(
-            driver, tracked, Snapshotter(tracked), (self.weights, self.optimizers) if verify else None
+            driver,
+            tracked,
+            Snapshotter(tracked),
+            (self.weights, self.optimizers) if verify else None,
         )
 
     def use_small_chunks(self) -> None:
@@ -155,7 +162,12 @@ def test_optimizer_digest_covers_every_state_tensor(harness: Harness) -> None:
 def assert_files_hold_state(directory: Path, harness: Harness) -> None:
     captured = capture(harness.tracked)
     write(captured, expected := bytearray(captured.layout.total))
-    assert b"".join(load_file(file)["flat"].numpy().tobytes() for file in sorted(directory.glob("chunk-*"))) == expected
+    assert (
+        b"".join(
+            load_file(file)["flat"].numpy().tobytes() for file in sorted(directory.glob("chunk-*"))
+        )
+        == expected
+    )
 
 
 @pytest.mark.parametrize("finite", [True, False])
@@ -181,19 +193,31 @@ def finishing(directory: Path, worker: str) -> Harness:
 def test_all_members_confirm_the_final_checkpoint_without_the_broker(tmp_path: Path) -> None:
     members = [finishing(tmp_path, worker) for worker in "wvs"]
     with ThreadPoolExecutor(3) as pool:
-        assert list(pool.map(lambda harness: harness.saving.save_final(LAST), members)) == [None] * 3
-    assert {chunk.worker for chunk in read_manifest(Path(members[0].written()[0].path)).chunks} == {"w", "v"}
+        assert (
+            list(pool.map(lambda harness: harness.saving.save_final(LAST), members)) == [None] * 3
+        )
+    assert {chunk.worker for chunk in read_manifest(Path(members[0].written()[0].path)).chunks} == {
+        "w",
+        "v",
+    }
 
 
 @pytest.mark.parametrize(("survivor", "lost"), [("w", "v"), ("v", "w"), ("s", "wv")])
-def test_survivor_writes_the_whole_final_checkpoint(tmp_path: Path, survivor: str, lost: str) -> None:
+def test_survivor_writes_the_whole_final_checkpoint(
+    tmp_path: Path, survivor: str, lost: str
+) -> None:
     harness = finishing(tmp_path, survivor)
     harness.saving.record_evaluation(10, 0.5)
     with ThreadPoolExecutor(1) as pool:
         saved = pool.submit(harness.saving.save_final, LAST)
-        wait_until(lambda: harness.driver.save_activity() is SaveActivity.COMMITTING, what="it waits for its peers")
+        wait_until(
+            lambda: harness.driver.save_activity() is SaveActivity.COMMITTING,
+            what="it waits for its peers",
+        )
         for worker in lost:
-            harness.saving.on_event(WorkerFinished(worker=worker, incarnation=1, generation=1, step=10))
+            harness.saving.on_event(
+                WorkerFinished(worker=worker, incarnation=1, generation=1, step=10)
+            )
         assert saved.result() is None
     path = Path(harness.written()[0].path)
     assert_files_hold_state(path, harness)

@@ -1,4 +1,6 @@
-"""Tests for reducing a slot's first chunks while the rest is still computed, with real sockets and a fake model."""
+"""Tests for reducing a slot's first chunks while the rest is still computed, with real sockets and
+a fake model.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +50,8 @@ def baseline() -> str:
 class EarlyWorker(FakeWorker):
     """A worker that hands over its last slot one chunk at a time.
 
-    `between(step, slot, pieces)` is called after each chunk. In the steps listed in `wrong_steps`, the early chunks are
-    wrong.
+    `between(step, slot, pieces)` is called after each chunk. In the steps listed in `wrong_steps`,
+    the early chunks are wrong.
     """
 
     def __init__(self, name: str, **options) -> None:
@@ -71,7 +73,9 @@ class EarlyWorker(FakeWorker):
         is_wrong = step in self.wrong_steps
         for pieces in range(1, EARLY + 1):
             if not is_wrong:
-                buffer[(pieces - 1) * SIZE : pieces * SIZE] = right[(pieces - 1) * SIZE : pieces * SIZE]
+                buffer[(pieces - 1) * SIZE : pieces * SIZE] = right[
+                    (pieces - 1) * SIZE : pieces * SIZE
+                ]
             self.driver.partial_slot.advance(pieces * SIZE)
             self.between(step, slot, pieces)
         if is_wrong:
@@ -84,12 +88,18 @@ class EarlyWorker(FakeWorker):
         self.driver.partial_slot.end()
 
     def gate_at(self, step: int, pieces: int) -> threading.Event:
-        """Pause after `pieces` chunks of the last slot in `step`, until the returned event is set."""
+        """Pause after `pieces` chunks of the last slot in `step`, until the returned event is
+        set.
+        """
         gate = threading.Event()
         self.paused = False
 
         def between(now: int, slot: int, given: int) -> None:
-            while (now, given) == (step, pieces) and not gate.is_set() and not self.driver.state.closed:
+            while (
+                (now, given) == (step, pieces)
+                and not gate.is_set()
+                and not self.driver.state.closed
+            ):
                 self.paused = True
                 gate.wait(0.001)
 
@@ -129,7 +139,9 @@ def test_result_is_identical_for_any_number_of_workers(rings, baseline, count):
     assert set(rings.finish(names)) == {baseline}
     busy = [w for w in workers if w.computed]
     assert len(busy) == min(count, SLOTS)
-    assert all(len(w.overlapped) == TOTAL for w in busy), "each worker must overlap one slot per step"
+    assert all(len(w.overlapped) == TOTAL for w in busy), (
+        "each worker must overlap one slot per step"
+    )
 
 
 def test_result_is_identical_with_empty_trailing_slots(rings):
@@ -150,7 +162,9 @@ def test_first_worker_sends_early_chunks_and_receives_their_results(rings, basel
     gate = a.gate_at(3, 7)
     rings.world(["a", "b"])
     wait_until(lambda: a.paused)
-    wait_until(lambda: ("b", 3, Kind.REDUCE, 6) in received, what="b has received the early chunks of a")
+    wait_until(
+        lambda: ("b", 3, Kind.REDUCE, 6) in received, what="b has received the early chunks of a"
+    )
     wait_until(lambda: ("a", 3, Kind.FINAL, 6) in received, what="a has received their results")
     assert not any(step == 3 and piece > 6 for _, step, _, piece in received)
     assert 3 not in a.applied
@@ -164,8 +178,13 @@ def test_middle_worker_buffers_chunks_it_cannot_reduce_yet(rings, baseline, rece
     rings.world(["a", "b", "c"])
     wait_until(lambda: b.paused)
     wait_until(lambda: ("b", 3, Kind.REDUCE, EARLY) in received, what="all partial sums of a")
-    wait_until(lambda: ("b", 3, Kind.FINAL, 3) in received, what="the first results, which follow on the same link")
-    assert not any(receiver == "c" and step == 3 and piece > 3 for receiver, step, _, piece in received)
+    wait_until(
+        lambda: ("b", 3, Kind.FINAL, 3) in received,
+        what="the first results, which follow on the same link",
+    )
+    assert not any(
+        receiver == "c" and step == 3 and piece > 3 for receiver, step, _, piece in received
+    )
     gate.set()
     assert set(rings.finish(["a", "b", "c"])) == {baseline}
 
@@ -177,7 +196,8 @@ def test_last_worker_sends_results_early(rings, baseline, received):
     wait_until(lambda: b.paused)
     wait_until(lambda: ("a", 3, Kind.FINAL, 4) in received)
     assert not any(
-        receiver == "a" and step == 3 and kind is Kind.FINAL and piece > 4 for receiver, step, kind, piece in received
+        receiver == "a" and step == 3 and kind is Kind.FINAL and piece > 4
+        for receiver, step, kind, piece in received
     )
     gate.set()
     assert set(rings.finish(["a", "b"])) == {baseline}
@@ -194,9 +214,14 @@ def test_single_active_worker_sends_results_to_spares_early(rings, baseline, rec
     assert not s.computed
 
 
-@pytest.mark.parametrize(("gated", "victim"), [("a", "b"), ("a", "c"), ("b", "c"), ("c", "b"), ("b", "a"), ("c", "a")])
+@pytest.mark.parametrize(
+    ("gated", "victim"), [("a", "b"), ("a", "c"), ("b", "c"), ("c", "b"), ("b", "a"), ("c", "a")]
+)
 def test_worker_death_during_overlapped_slot_preserves_result(rings, baseline, gated, victim):
-    """The partly sent slot is computed once and reused in the next generation. Its partial sums are discarded."""
+    """The partly sent slot is computed once and reused in the next generation.
+
+    Its partial sums are discarded.
+    """
     workers = {w.name: w for w in add(rings, "a", "b", "c")}
     held = workers[gated]
     gate = held.gate_at(4, 6)
@@ -224,13 +249,18 @@ def test_join_during_overlapped_slot_preserves_result(rings, baseline):
 
 
 def rebuild_on_break(rings: Rings, names: list[str]) -> Callable[[], None]:
-    """Publish a new generation whenever the ring breaks, like the membership service. Return a stop function."""
+    """Publish a new generation whenever the ring breaks, like the membership service.
+
+    Return a stop function.
+    """
     ended = threading.Event()
 
     def watch() -> None:
         seen = 0
         while not ended.wait(0.001):
-            broken = [e for n in names for e in rings.workers[n].sink.events if isinstance(e, RingBroken)]
+            broken = [
+                e for n in names for e in rings.workers[n].sink.events if isinstance(e, RingBroken)
+            ]
             if len(broken) > seen and max(e.generation for e in broken) == rings.generation:
                 seen = len(broken)
                 rings.world(names)
@@ -255,15 +285,20 @@ def test_invalidated_early_chunks_are_never_committed(rings, baseline, faulty):
     try:
         rings.world(names)
         wait_until(lambda: workers[faulty].paused)
-        wait_until(lambda: workers[faulty].driver.partial_slot._handed_out, what="some chunks were sent")
+        wait_until(
+            lambda: workers[faulty].driver.partial_slot._handed_out, what="some chunks were sent"
+        )
         gate.set()
         assert set(rings.finish(names)) == {baseline}
     finally:
         end()
     assert workers[faulty].broke[0] is True
-    breaks = {name: [e for e in workers[name].sink.events if isinstance(e, RingBroken)] for name in names}
+    breaks = {
+        name: [e for e in workers[name].sink.events if isinstance(e, RingBroken)] for name in names
+    }
     assert any(breaks.values())
-    # The neighbors may report the break first, so the new generation can arrive before this worker reports.
+    # The neighbors may report the break first, so the new generation can arrive before this worker
+    # reports.
     assert {e.error for e in breaks[faulty]} <= {"a gradient has changed"}
     for worker in workers.values():
         assert worker.applied == list(range(TOTAL))

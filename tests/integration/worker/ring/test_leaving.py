@@ -38,7 +38,8 @@ def test_workers_that_leave_together_have_identical_state(rings):
         worker.driver.send(ev.LeaveRequested("stop"))
 
     def over() -> bool:
-        # Like the membership service, remove workers that were drained before the others asked to leave.
+        # Like the membership service, remove workers that were drained before the others asked to
+        # leave.
         staying = [w.name for w in workers if not w.driver.protocol.leaving.drained]
         if staying and len(staying) < len(workers[0].driver.state.world.members):
             rings.world(staying)
@@ -53,7 +54,9 @@ def test_workers_that_leave_together_have_identical_state(rings):
     assert len({w.digest for w in stopped}) == 1
 
 
-@pytest.mark.parametrize("inside", [False, True], ids=["catching up outside the ring", "in the ring"])
+@pytest.mark.parametrize(
+    "inside", [False, True], ids=["catching up outside the ring", "in the ring"]
+)
 def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, inside):
     total = 100_000
     a = rings.add(FakeWorker("a", slots=4, total=total))
@@ -70,9 +73,14 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
     b.driver.offer_state = late  # type: ignore[method-assign]
     if inside:
         rings.world(["a", "b"])
-        wait_until(lambda: a.driver.state.generation == b.driver.state.generation == 2, what="both are in the ring")
+        wait_until(
+            lambda: a.driver.state.generation == b.driver.state.generation == 2,
+            what="both are in the ring",
+        )
     else:
-        wait_until(lambda: a.ring_thread.catch_up_server.clients == ("b",), what="b has a catch-up stream")
+        wait_until(
+            lambda: a.ring_thread.catch_up_server.clients == ("b",), what="b has a catch-up stream"
+        )
     with a.driver.lock:
         a.driver.send(ev.LeaveRequested("drain"))
         then = a.driver.state.step
@@ -94,11 +102,15 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
     rings.world(["b"], planned=True)
     wait_until(lambda: a.outcome.startswith("left"), what="a has left")
     then = b.driver.state.step
-    wait_until(lambda: b.driver.state.step > then + 20 or b.outcome == "done", what="b keeps training")
+    wait_until(
+        lambda: b.driver.state.step > then + 20 or b.outcome == "done", what="b keeps training"
+    )
 
 
 def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
-    """A plan removes b's slots before b can announce that it is leaving, and b remains a member for a while."""
+    """A plan removes b's slots before b can announce that it is leaving, and b remains a member for
+    a while.
+    """
     a, b = (rings.add(FakeWorker(n, slots=4, total=100_000)) for n in "ab")
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2)
@@ -109,7 +121,8 @@ def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
     wait_until(lambda: b.driver.protocol.leaving.drained, what="b is idle")
     a.driver.send(ev.LeaveRequested("drain"))
     wait_until(
-        lambda: a.outcome or a.driver.protocol.leaving.drained, what="a has stopped the run or handed over its slots"
+        lambda: a.outcome or a.driver.protocol.leaving.drained,
+        what="a has stopped the run or handed over its slots",
     )
     assert (a.driver.protocol.leaving.drained, a.outcome) == (False, "done")
 
@@ -133,7 +146,9 @@ def test_evicted_worker_leaves_immediately_while_catching_up(rings):
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a"])
-    wait_until(lambda: b.registered and b.driver.protocol.joining.catching_up, what="b is catching up")
+    wait_until(
+        lambda: b.registered and b.driver.protocol.joining.catching_up, what="b is catching up"
+    )
     b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.outcome.startswith("left"), what="b has left")
     assert a.outcome == ""

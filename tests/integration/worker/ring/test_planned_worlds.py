@@ -1,4 +1,6 @@
-"""Tests that graceful reconfigurations take effect at a step boundary and interrupt or repeat no work."""
+"""Tests that graceful reconfigurations take effect at a step boundary and interrupt or repeat no
+work.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ def test_graceful_join_interrupts_no_work(rings, baseline):
 
 
 def test_switch_waits_until_all_workers_know_new_generation(rings, baseline):
-    """The old ring keeps running until the last worker has received the new generation; then all switch at once."""
+    """The old ring keeps running until the last worker has received the new generation; then all
+    switch at once.
+    """
     workers = add(rings, "abc")
     a, _, c = workers
     rings.world(list("abc"))

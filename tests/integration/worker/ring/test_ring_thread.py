@@ -1,4 +1,6 @@
-"""Tests over real sockets that the ring's result is bitwise identical for any sequence of membership changes."""
+"""Tests over real sockets that the ring's result is bitwise identical for any sequence of
+membership changes.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +167,9 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings, changes):
         here = [rings.workers[n] for n in (names if change % 2 == 0 else ["a", "b"])]
         now = rings.workers["a"].driver.state.step
         wait_until(
-            lambda here=here, now=now: all(w.driver.state.up_to_date and w.driver.state.step >= now + 1 for w in here),
+            lambda here=here, now=now: all(
+                w.driver.state.up_to_date and w.driver.state.step >= now + 1 for w in here
+            ),
             what=f"a step after change {change}",
         )
         if change % 2 == 1:
@@ -194,21 +198,41 @@ def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed)
     finally:
         alone.close()
     fresh = itertools.count()
-    here = [rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total)).name for _ in range(rng.randrange(1, 5))]
+    here = [
+        rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total)).name
+        for _ in range(rng.randrange(1, 5))
+    ]
 
     def has_started(names) -> bool:
-        return any(rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0 for n in names)
+        return any(
+            rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0
+            for n in names
+        )
 
     rings.world(here)
     history = [f"begin {here}"]
     catching_up: list[str] = []
     for _ in range(rng.randrange(4, 12)):
         until, deadline = rng.randrange(total), time.monotonic() + rng.random() * 0.02
-        while time.monotonic() < deadline and all(rings.workers[n].driver.state.step < until for n in here):
+        while time.monotonic() < deadline and all(
+            rings.workers[n].driver.state.step < until for n in here
+        ):
             time.sleep(0.0005)
         if any(rings.workers[n].outcome for n in here):
             break
-        event = rng.choice(["kill", "join", "evict", "same", "kill+join", "reorder", "catch up", "catch up", "admit"])
+        event = rng.choice(
+            [
+                "kill",
+                "join",
+                "evict",
+                "same",
+                "kill+join",
+                "reorder",
+                "catch up",
+                "catch up",
+                "admit",
+            ]
+        )
         victim = rng.choice(here)
         if (
             "kill" in event
@@ -218,13 +242,17 @@ def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed)
             here.remove(victim)  # Keep a worker that has the state, since there is no checkpoint.
             rings.workers[victim].kill()
         if "join" in event and len(here) < 6:
-            # Before the first step, any initial state can be chosen. Afterward a joining worker's state must not
-            # matter.
+            # Before the first step, any initial state can be chosen. Afterward a joining worker's
+            # state must not matter.
             joining_seed = 99 if has_started(here) else 0
-            joining = rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=joining_seed))
+            joining = rings.add(
+                FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=joining_seed)
+            )
             here.append(joining.name)
         if event == "catch up" and len(here) + len(catching_up) < 7:
-            catching_up.append(rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=99)).name)
+            catching_up.append(
+                rings.add(FakeWorker(f"w{next(fresh)}", slots=SLOTS, total=total, seed=99)).name
+            )
             continue
         if event == "admit":  # Admit the workers even if they have not caught up.
             here += catching_up
@@ -248,12 +276,19 @@ def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed)
         if event == "reorder":
             rng.shuffle(here)
         planned = event in ("join", "same", "reorder", "admit") and rng.random() < 0.6
-        history.append(f"{event} {victim} {planned}: {here} {[(n, rings.workers[n].driver.state.step) for n in here]}")
+        history.append(
+            f"{event} {victim} {planned}: {here} "
+            f"{[(n, rings.workers[n].driver.state.step) for n in here]}"
+        )
         rings.world(here, planned=planned)
     rings.world(here)
     over = [rings.workers[n].driver.state.generation for n in here if rings.workers[n].outcome]
     if over:  # The run finished before the last workers were admitted.
-        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
+        here = [
+            n
+            for n in here
+            if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)
+        ]
     got = set(rings.finish(here))
     wrong = [
         f"{w.name}: " + " | ".join(w.trail[: i + 1][-60:])
@@ -266,7 +301,9 @@ def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed)
 
 
 def test_corrupted_result_is_detected_at_next_step_and_repaired(rings, baseline):
-    """One worker's result differs from the others', as after a bit flip that TCP's checksum missed."""
+    """One worker's result differs from the others', as after a bit flip that TCP's checksum
+    missed.
+    """
     names = ["a", "b", "c"]
     for n in names:
         rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL))
@@ -280,8 +317,14 @@ def test_corrupted_result_is_detected_at_next_step_and_repaired(rings, baseline)
 
     intercept(b.driver, ev.AllReduceFinished, corrupt)
     rings.world(names)
-    wait_until(lambda: any(type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.sink.events))
-    breaks = [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == "RingBroken"]
+    wait_until(
+        lambda: any(
+            type(e).__name__ == "RingBroken" for w in rings.workers.values() for e in w.sink.events
+        )
+    )
+    breaks = [
+        e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == "RingBroken"
+    ]
     assert any(e.diverged for e in breaks)
     rings.world(names)
     assert set(rings.finish(names)) == {baseline}

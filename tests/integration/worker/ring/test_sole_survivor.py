@@ -16,7 +16,9 @@ SAVED = 6  # Number of steps in the checkpoint.
 
 @pytest.mark.parametrize("syncing", [True, False], ids=["syncing", "stale state"])
 @pytest.mark.slow
-def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, *, syncing: bool) -> None:
+def test_run_resumes_from_latest_checkpoint(
+    endpoint: Endpoint, tmp_path: Path, *, syncing: bool
+) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case=CASE, checkpoints=True) as group:
         group.start("w0", "w1", hold={"w0": (SAVED + 2, 0), "w1": (2, 0)})
         group.world("w0", "w1")
@@ -41,5 +43,7 @@ def test_run_resumes_from_latest_checkpoint(endpoint: Endpoint, tmp_path: Path, 
         group.start("w1")  # Restart the worker, as its agent would.
         group.world("w1")
         result = group.finish("w1")["w1"]
-        assert [(e.step, e.checkpoint) for e in group.of(CheckpointRestored)] == [(SAVED, f"run-1-g2n{SAVED}")]
+        assert [(e.step, e.checkpoint) for e in group.of(CheckpointRestored)] == [
+            (SAVED, f"run-1-g2n{SAVED}")
+        ]
     assert result["final"] == alone(SCRIPT, tmp_path, case=CASE)["final"]

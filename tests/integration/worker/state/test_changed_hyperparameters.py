@@ -1,4 +1,6 @@
-"""A resume reports the hyperparameters that the script has changed, and not those that training has changed."""
+"""A resume reports the hyperparameters that the script has changed, and not those that training has
+changed.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,22 @@ from reknit.worker.state.verification.verdict import Condition
 SCHEDULES: dict[str, Callable[[Any], Callable[[], object]]] = {
     "constant": lambda _: lambda: None,
     "warmup": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: step / 10).step,
-    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 25 * optimizer.defaults["lr"], 20).step,
-    "loop": lambda optimizer: lambda: optimizer.param_groups[0].update(lr=optimizer.param_groups[0]["lr"] / 3),
+    "one cycle": lambda optimizer: (
+        lr_scheduler.OneCycleLR(optimizer, 25 * optimizer.defaults["lr"], 20).step
+    ),
+    "loop": lambda optimizer: (
+        lambda: optimizer.param_groups[0].update(lr=optimizer.param_groups[0]["lr"] / 3)
+    ),
 }
 
 
 class Run:
     def __init__(self, schedule: str = "constant", head_rate: float = 0.5, **options: Any) -> None:
         self.model = torch.nn.Linear(1, 1)
-        groups: Any = [{"params": [self.model.weight]}, {"params": [self.model.bias], "lr": head_rate}]
+        groups: Any = [
+            {"params": [self.model.weight]},
+            {"params": [self.model.bias], "lr": head_rate},
+        ]
         self.optimizer = torch.optim.AdamW(groups, **options)
         self.schedule = SCHEDULES[schedule](self.optimizer)
         self.items = Items({"optimizer": self.optimizer})
@@ -64,7 +73,12 @@ def test_own_checkpoint_of_the_script_is_no_change(schedule: str) -> None:
 
 
 def test_other_options_and_groups_are_compared() -> None:
-    betas, rate = Run(head_rate=0.1, betas=(0.9, 0.95), lr=torch.tensor(0.001)).resume(Run().train()).train().messages
+    betas, rate = (
+        Run(head_rate=0.1, betas=(0.9, 0.95), lr=torch.tensor(0.001))
+        .resume(Run().train())
+        .train()
+        .messages
+    )
     assert "from (0.9, 0.999) to (0.9, 0.95)" in betas
     assert "(parameter group 1) from 0.5 to 0.1" in rate
 

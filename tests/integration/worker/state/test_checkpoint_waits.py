@@ -32,7 +32,10 @@ from support.timeouts import TIMEOUT
 
 
 class SlowCommits(Group):
-    """A group of one rank that is also its clock. While commits are blocked, each collective takes a second."""
+    """A group of one rank that is also its clock.
+
+    While commits are blocked, each collective takes a second.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -50,7 +53,9 @@ class SlowCommits(Group):
             self._advanced.notify_all()
 
     def take(self, seconds: float) -> None:
-        """Make an operation last for some time, and return after the waiting rank has read the clock."""
+        """Make an operation last for some time, and return after the waiting rank has read the
+        clock.
+        """
         with self._advanced:
             self._now += seconds
             awaited = self._collectives + 2
@@ -64,7 +69,9 @@ class SlowCommits(Group):
             self.advance(1.0)
         return super().maximum(values)
 
-    def commit(self, root: Path, draft: Manifest, event_log: str, on_checked: Callable[[str], None]) -> Manifest:
+    def commit(
+        self, root: Path, draft: Manifest, event_log: str, on_checked: Callable[[str], None]
+    ) -> Manifest:
         with self._advanced:
             self._advanced.wait_for(lambda: self._now >= self.commits_resume_at)
         return commit(root, draft, event_log, on_checked)
@@ -79,7 +86,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
     monkeypatch.setattr(committer, "time", clock)
     monkeypatch.setattr(committer, "commit", clock.commit)
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
-    monkeypatch.setattr(rank_checkpoints, "MAX_THREADS", 1)  # The clock would add up the times of concurrent writes.
+    # The clock would add up the times of concurrent writes.
+    monkeypatch.setattr(rank_checkpoints, "MAX_THREADS", 1)
     return clock
 
 
@@ -113,7 +121,9 @@ def start(checkpoints: Checkpoints, step: int, *, is_result: bool = False) -> No
     checkpoints.start([written])
 
 
-def test_long_step_does_not_use_up_the_time_for_the_commit(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+def test_long_step_does_not_use_up_the_time_for_the_commit(
+    checkpoints: Checkpoints, clock: SlowCommits
+) -> None:
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.is_written_within(None)
@@ -122,7 +132,9 @@ def test_long_step_does_not_use_up_the_time_for_the_commit(checkpoints: Checkpoi
     assert checkpoints.wait(Wait.BRIEFLY)
 
 
-def test_stall_that_has_ended_does_not_shorten_the_final_save(checkpoints: Checkpoints, clock: SlowCommits) -> None:
+def test_stall_that_has_ended_does_not_shorten_the_final_save(
+    checkpoints: Checkpoints, clock: SlowCommits
+) -> None:
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.is_written_within(None)
@@ -219,7 +231,10 @@ def test_failed_commits_do_not_fill_the_disk(
     for step in (1, 2, 3):
         start(checkpoints, step)
         assert not checkpoints.finish()
-    wait_until(lambda: len(list((tmp_path / JOB).glob("step-*"))) <= 1, what="the earlier files are removed")
+    wait_until(
+        lambda: len(list((tmp_path / JOB).glob("step-*"))) <= 1,
+        what="the earlier files are removed",
+    )
 
 
 def test_final_checkpoint_is_retried_during_the_next_training(

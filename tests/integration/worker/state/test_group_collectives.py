@@ -41,11 +41,13 @@ def check_messages(group: Group) -> None:
 
 def check_only_changed_buckets_are_exchanged(group: CountingGroup) -> None:
     holders: dict[int, Holders] = {}
-    # The first buckets are replicated, sharded in two, and private. The last one splits, and then merges again.
+    # The first buckets are replicated, sharded in two, and private. The last one splits, and then
+    # merges again.
     for step, (variants, expected) in enumerate([(1, 2), (1, 0), (4, 1), (4, 0), (1, 1), (1, 0)]):
         counts = [1, 2, 4, variants]
         buckets = [
-            Bucket(index, 100 * step + 10 * index + group.rank % count, []) for index, count in enumerate(counts)
+            Bucket(index, 100 * step + 10 * index + group.rank % count, [])
+            for index, count in enumerate(counts)
         ]
         group.gathered_keys = 0
         holders = agree_on_holders(buckets, holders, group, number=step)
@@ -61,11 +63,21 @@ def check_only_identical_buckets_are_shared(group: Group) -> None:
         for row in variants:
             row[generator.randrange(SIZE)] = generator.choice([None, 0, 0, 1])
         ours = [row[group.rank] for row in variants]
-        buckets = [Bucket(64 * index, 10 * index + one, []) for index, one in enumerate(ours) if one is not None]
+        buckets = [
+            Bucket(64 * index, 10 * index + one, [])
+            for index, one in enumerate(ours)
+            if one is not None
+        ]
         holders = agree_on_holders(buckets, holders, group, number=step)
-        segments = group.all_gather({one.key: holders[one.id].segment for one in buckets}, dict[int, int])
+        segments = group.all_gather(
+            {one.key: holders[one.id].segment for one in buckets}, dict[int, int]
+        )
         for one in buckets:
-            ranks = [rank for rank in range(SIZE) if segments[rank].get(one.key) == holders[one.id].segment]
+            ranks = [
+                rank
+                for rank in range(SIZE)
+                if segments[rank].get(one.key) == holders[one.id].segment
+            ]
             assert holders[one.id] == Holders.of(ranks, group.rank)
 
 
@@ -80,7 +92,9 @@ def run_rank(rank: int, store: str) -> None:
 
 def test_ranks_exchange_messages_and_agree_on_shared_buckets(tmp_path: Path) -> None:
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3]), "GLOO_SOCKET_IFNAME": "lo"}
-    subprocess.run([sys.executable, __file__, tmp_path / "store"], env=env, check=True, timeout=TIMEOUT)
+    subprocess.run(
+        [sys.executable, __file__, tmp_path / "store"], env=env, check=True, timeout=TIMEOUT
+    )
 
 
 if __name__ == "__main__":

@@ -26,7 +26,9 @@ def written_part(rank: int, parameters: tuple[int, ...]) -> WrittenPart:
     description = Description(tensors=(shard, plain), items={}, parameters=parameters)
     header = Part(step=1, rank=rank, world_size=2, snapshot=(1, 1), replicated_digest=rank)
     part, metadata = append_metadata(header, [Slice(rank, 0, 128, 0)], description)
-    return WrittenPart(part, description, np.frombuffer((bytes(128) + metadata).ljust(part.size), np.uint8).copy())
+    return WrittenPart(
+        part, description, np.frombuffer((bytes(128) + metadata).ljust(part.size), np.uint8).copy()
+    )
 
 
 @pytest.mark.parametrize(("parameters", "is_complete"), [((0,), True), ((0, 1), False)])
@@ -34,10 +36,15 @@ def test_only_optimizer_state_may_differ_between_ranks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parameters: tuple[int, ...], is_complete: bool
 ) -> None:
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
-    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="n", checkpoint_dir=str(tmp_path))
+    context = RunContext(
+        endpoint=Endpoint(url=""), job="j", run="r", node="n", checkpoint_dir=str(tmp_path)
+    )
     receiver, agent = agent_channel.pair()
     with receiver, agent:
         checkpoints = Checkpoints(Group(), agent, context)
         checkpoints.start([written_part(rank, parameters) for rank in range(2)])
         assert checkpoints.finish()
-    assert LazyCheckpoint(tmp_path / "j" / checkpoints.newest_directory).has_all_parameters == is_complete
+    assert (
+        LazyCheckpoint(tmp_path / "j" / checkpoints.newest_directory).has_all_parameters
+        == is_complete
+    )

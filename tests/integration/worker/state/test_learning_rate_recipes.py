@@ -1,4 +1,6 @@
-"""The recipes that scale the learning rate give the rates of a scheduler that was created for the new world size."""
+"""The recipes that scale the learning rate give the rates of a scheduler that was created for the
+new world size.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ SIMPLE = {
 COMPOSITE = {
     "one cycle": lambda optimizer, rate: lr_scheduler.OneCycleLR(optimizer, rate, total_steps=20),
     "sequential": lambda optimizer, rate: lr_scheduler.SequentialLR(
-        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, 9, rate / 10)], [8]
+        optimizer,
+        [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, 9, rate / 10)],
+        [8],
     ),
 }
 
@@ -37,7 +41,9 @@ class Training:
     def rates(self, steps: int) -> list[float]:
         """Return the rates that the optimizer uses in the next steps."""
         rates: list[float] = []
-        with self.optimizer.register_step_pre_hook(lambda optimizer, *_: rates.append(optimizer.param_groups[0]["lr"])):
+        with self.optimizer.register_step_pre_hook(
+            lambda optimizer, *_: rates.append(optimizer.param_groups[0]["lr"])
+        ):
             for _ in range(steps):
                 self.optimizer.step()
                 self.scheduler.step()
@@ -69,7 +75,10 @@ def test_new_base_rate_applies_to_all_later_steps(name: str) -> None:
 def test_hooks_scale_the_rate_under_any_scheduler(name: str) -> None:
     create, world = (SIMPLE | COMPOSITE)[name], types.SimpleNamespace(get_world_size=lambda: 2)
     training = Training(create, 0.1)
-    exec(recipe(PAGE, "Scale the learning rate under any scheduler"), vars(training) | {"dist": world})
+    exec(
+        recipe(PAGE, "Scale the learning rate under any scheduler"),
+        vars(training) | {"dist": world},
+    )
     assert training.rates(5) == pytest.approx(Training(create, 0.2).rates(5))
     world.get_world_size = lambda: 3
     assert training.rates(10) == pytest.approx(Training(create, 0.3).rates(15)[5:])

@@ -1,4 +1,6 @@
-"""Tests that state snapshots in the agent's memory stay consistent when a worker is killed at any point."""
+"""Tests that state snapshots in the agent's memory stay consistent when a worker is killed at any
+point.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,8 @@ def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None
         "snapshot_address": None,
     }
     written = []
-    for generation, step in [(1, 3), (1, 9), (2, 4), (2, 5)]:  # The run resumes from an older state.
+    # The run resumes from an older state.
+    for generation, step in [(1, 3), (1, 9), (2, 4), (2, 5)]:
         pair = FilePair(memory.shared_paths())
         put(pair, step, generation)
         written.append(step)
@@ -61,7 +64,9 @@ def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None
 
 
 @pytest.mark.parametrize("copy", [False, True])
-def test_snapshot_is_readable_after_its_file_has_grown(memory: SnapshotStore, pair: FilePair, copy: bool) -> None:
+def test_snapshot_is_readable_after_its_file_has_grown(
+    memory: SnapshotStore, pair: FilePair, copy: bool
+) -> None:
     put(pair, 9, generation=2).allocate(2 * SIZE)
     snapshot, ledger = read(FilePair(memory.shared_paths()), memory.latest(), copy=copy)
     assert (snapshot.step, snapshot.chain, snapshot.generation, ledger) == (9, 7, 2, b"9")
@@ -86,7 +91,9 @@ def test_damaged_snapshot_is_detected(memory: SnapshotStore, pair: FilePair, off
         read(pair, part)
 
 
-def test_write_lock_excludes_readers_and_other_writers(memory: SnapshotStore, pair: FilePair) -> None:
+def test_write_lock_excludes_readers_and_other_writers(
+    memory: SnapshotStore, pair: FilePair
+) -> None:
     other = FilePair(memory.shared_paths())
     with pair.locked_for_reading() as is_locked:
         assert is_locked
@@ -97,7 +104,9 @@ def test_write_lock_excludes_readers_and_other_writers(memory: SnapshotStore, pa
     assert not pair.lock_for_writing()
 
 
-def test_budget_counts_existing_snapshots_as_free(pair: FilePair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_budget_counts_existing_snapshots_as_free(
+    pair: FilePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(store, "free_memory", lambda: 10 * SIZE)
     held = [put(pair, 3).descriptor]
     assert memory_budget(0) == 8 * SIZE
@@ -115,7 +124,10 @@ def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     for turn in range(3):
         command = [sys.executable, __file__, str(step), *memory.shared_paths()]
-        with (tmp_path / f"{turn}").open("w") as out, subprocess.Popen(command, stdout=out, env=env) as writer:
+        with (
+            (tmp_path / f"{turn}").open("w") as out,
+            subprocess.Popen(command, stdout=out, env=env) as writer,
+        ):
             deadline = time.monotonic() + 60
             while (tmp_path / f"{turn}").stat().st_size < 20 + turn and time.monotonic() < deadline:
                 time.sleep(0.001 + turn / 3000)

@@ -30,7 +30,11 @@ def create_loader() -> DataLoader[Any]:
 
 def test_loader_is_found_in_wrappers_without_drawing_random_numbers() -> None:
     loader = create_loader()
-    wrappers = [enumerate(loader, 1), tqdm(loader, disable=True), enumerate(tqdm(loader, disable=True))]
+    wrappers = [
+        enumerate(loader, 1),
+        tqdm(loader, disable=True),
+        enumerate(tqdm(loader, disable=True)),
+    ]
     before = torch.get_rng_state()
     assert list(map(find, wrappers)) == [WrappedLoader(12, 9)] * 3
     assert torch.equal(torch.get_rng_state(), before)
@@ -63,7 +67,9 @@ def test_unknown_wrapper_may_reorder_batches() -> None:
 
 
 @pytest.mark.parametrize("form", ["restarted index", "restored index", "running counter"])
-def test_missed_last_update_is_reported_only_when_index_restarts(form: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_missed_last_update_is_reported_only_when_index_restarts(
+    form: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     """The first of four epochs resumes after 4 of its 10 batches."""
     weight = torch.zeros(1, requires_grad=True)
     optimizer = torch.optim.SGD([weight], 1.0)
@@ -73,13 +79,19 @@ def test_missed_last_update_is_reported_only_when_index_restarts(form: str, capf
         watcher.loop_starts(step, is_inside_epoch=bool(start))
         for position in range(start + 1, 11):
             step += 1
-            count = {"restarted index": position - start, "restored index": position, "running counter": step}[form]
+            count = {
+                "restarted index": position - start,
+                "restored index": position,
+                "running counter": step,
+            }[form]
             weight.sum().backward()
             if count % 4 == 0 or (count == 10 and form != "running counter"):
                 optimizer.step()
                 optimizer.zero_grad()
             watcher.iteration_completed(step, 4, is_last=position == 10, is_skipped=False)
-    assert ("did not in a resumed epoch" in "".join(capfd.readouterr())) == (form == "restarted index")
+    assert ("did not in a resumed epoch" in "".join(capfd.readouterr())) == (
+        form == "restarted index"
+    )
 
 
 def linear_decay(total: int, steps: int) -> Any:
@@ -92,7 +104,9 @@ def linear_decay(total: int, steps: int) -> Any:
 
 
 @pytest.mark.parametrize(("total", "is_converted", "position"), [(30, True, 12), (20, False, 8)])
-def test_scheduler_is_converted_only_if_its_rate_stays(total: int, is_converted: bool, position: int) -> None:
+def test_scheduler_is_converted_only_if_its_rate_stays(
+    total: int, is_converted: bool, position: int
+) -> None:
     scheduler = linear_decay(total, 0)
     scheduler.load_state_dict(linear_decay(20, 8).state_dict())
     assert (convert(scheduler, 2, 3), scheduler.last_epoch) == (is_converted, position)

@@ -46,7 +46,9 @@ class Buffers:
 
 
 def snapshot_of(**values: Any) -> Buffers:
-    contents = PartContents(capture(Items(values), values), b"", Part(step=1, rank=0, world_size=1), Group())
+    contents = PartContents(
+        capture(Items(values), values), b"", Part(step=1, rank=0, world_size=1), Group()
+    )
     written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
     return Buffers([(written.part, written.data.tobytes())])
 
@@ -96,12 +98,19 @@ def trained() -> dict[str, Any]:
 
 def tensors_of(values: dict[str, Any]) -> dict[str, torch.Tensor]:
     weight = values["model"].weight
-    return {"weight": weight, "grad": weight.grad, "mean": values["average"].mean, **values["optimizer"].state[weight]}
+    return {
+        "weight": weight,
+        "grad": weight.grad,
+        "mean": values["average"].mean,
+        **values["optimizer"].state[weight],
+    }
 
 
 @pytest.mark.parametrize("unchecked", [[], ["model"]])
 @pytest.mark.parametrize("changed", [None, "weight", "grad", "mean", "exp_avg"])
-def test_repeated_restore_reads_only_changed_tensors(changed: str | None, unchecked: list[str]) -> None:
+def test_repeated_restore_reads_only_changed_tensors(
+    changed: str | None, unchecked: list[str]
+) -> None:
     original, values = trained(), trained()
     source = snapshot_of(**original)
     arguments = Items(values), SavedState(source, 0, 1), unchecked, LoadHistory()
@@ -110,7 +119,9 @@ def test_repeated_restore_reads_only_changed_tensors(changed: str | None, unchec
         tensors_of(values)[changed].data.neg_()
     source.reads.clear()
     Restorer(*arguments).restore(values)
-    assert sum(size for _, size in source.reads) == (tensors_of(values)[changed].nbytes if changed else 0)
+    assert sum(size for _, size in source.reads) == (
+        tensors_of(values)[changed].nbytes if changed else 0
+    )
     torch.testing.assert_close(tensors_of(values), tensors_of(original), rtol=0, atol=0)
 
 
@@ -128,7 +139,12 @@ def test_ranks_load_equally_often_when_hook_changes_weights_on_one(changes_weigh
     calls: list[object] = []
     original, model = nn.Linear(4, 4), nn.Linear(4, 4)
     model.register_load_state_dict_pre_hook(hook)
-    arguments = Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1), (), LoadHistory()
+    arguments = (
+        Items({"model": model}),
+        SavedState(snapshot_of(model=original), 0, 1),
+        (),
+        LoadHistory(),
+    )
     for is_final in (False, True):
         Restorer(*arguments).restore(["model"], is_final=is_final, is_true_on_all=is_true_on_all)
         assert torch.equal(model.weight, original.weight)
@@ -138,7 +154,9 @@ def test_ranks_load_equally_often_when_hook_changes_weights_on_one(changes_weigh
 def test_unchecked_module_may_keep_its_own_weights() -> None:
     model = nn.Linear(4, 4)
     initial = model.weight.clone()
-    model.register_load_state_dict_pre_hook(lambda module, state, *_: state.update(weight=module.weight))
+    model.register_load_state_dict_pre_hook(
+        lambda module, state, *_: state.update(weight=module.weight)
+    )
     saved = SavedState(snapshot_of(model=nn.Linear(4, 4)), 0, 1)
     Restorer(Items({"model": model}), saved, unchecked=["model"]).restore(["model"])
     assert torch.equal(model.weight, initial)
@@ -152,7 +170,9 @@ def test_weights_are_restored_when_load_hook_overwrites_them() -> None:
 
     original, model = (nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)) for _ in range(2))
     model[0].register_load_state_dict_post_hook(copy_to_second)
-    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(["model"])
+    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(
+        ["model"]
+    )
     torch.testing.assert_close(model.state_dict(), original.state_dict(), rtol=0, atol=0)
 
 
@@ -162,7 +182,9 @@ def test_buffer_is_restored_when_it_has_separated_from_non_persistent_one() -> N
         module.register_buffer("initial", torch.zeros(2), persistent=False)
         module.register_buffer("average", module.initial)
     original.average = original.average + 1
-    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(["model"])
+    Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(
+        ["model"]
+    )
     assert (model.initial.tolist(), model.average.tolist()) == ([0, 0], [1, 1])
 
 
@@ -201,7 +223,9 @@ def test_resize_reads_the_tables_of_overlapping_shards(is_grid_right: bool) -> N
         sharding = {"global_shape": (256,), "global_offset": (4 * rank,), "sharded_like": "w"}
         shard = StoredTensor("w", "uint8", (4,), "cpu", 4, segment=rank, **sharding)
         description = Description(tensors=(shard,), items={}, grids={"w": grid})
-        part, metadata = append_metadata(Part(step=1, rank=rank, world_size=64), [Slice(rank, 0, 4, 0)], description)
+        part, metadata = append_metadata(
+            Part(step=1, rank=rank, world_size=64), [Slice(rank, 0, 4, 0)], description
+        )
         parts.append((part, bytes(4) + metadata))
     source = Buffers(parts)
     needed = SavedState(source, 30, 56).needed_tensors(lambda _: Block((150,), (5,)))

@@ -33,7 +33,9 @@ def test_loop_yields_the_items_and_values_are_attributes() -> None:
         ([torch.nn.Parameter(torch.ones(1))], r"extra\.0 is a parameter in a plain container"),
     ],
 )
-def test_value_that_cannot_be_saved_is_named_after_the_first_step(value: object, message: str) -> None:
+def test_value_that_cannot_be_saved_is_named_after_the_first_step(
+    value: object, message: str
+) -> None:
     loop = iter(reknit.State(extra=value).loop(range(3)))
     assert next(loop) == 0
     with pytest.raises(StateError, match=message):
@@ -49,8 +51,8 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
 @pytest.mark.slow
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
-        "import random, torch; before = random.getstate(); import reknit.worker.state.loops.nested_loops;"
-        "assert random.getstate() == before"
+        "import random, torch; before = random.getstate(); import "
+        "reknit.worker.state.loops.nested_loops;assert random.getstate() == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -82,7 +84,8 @@ def test_batches_are_skipped_without_loading_them(options: dict) -> None:
     dataset.loaded.clear()
     torch.manual_seed(0)
     iterator = skipping.start_at(loader, 2)
-    torch.manual_seed(1)  # The order must be fixed by now, because the saved generator state is restored next.
+    # The order must be fixed by now, because the saved generator state is restored next.
+    torch.manual_seed(1)
     assert torch.cat(list(iterator)).flatten().tolist() == expected == dataset.loaded
 
 

@@ -1,8 +1,10 @@
-"""A simulated broker with an event log, compare-and-set, deduplication, heartbeats and disconnect advisories.
+"""A simulated broker with an event log, compare-and-set, deduplication, heartbeats and disconnect
+advisories.
 
-As in the real broker, events are stored before they are delivered, reconnecting clients receive the events that they
-missed, and heartbeats are never stored. A process exit closes the connection immediately, while a lost host is detected
-by pings. Unlike the real broker, it serves only one job and never loses its log.
+As in the real broker, events are stored before they are delivered, reconnecting clients receive the
+events that they missed, and heartbeats are never stored. A process exit closes the connection
+immediately, while a lost host is detected by pings. Unlike the real broker, it serves only one job
+and never loses its log.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ WALL = 1_700_000_000.0  # Initial value of the broker's wall clock, in seconds s
 HOST = -1  # Host number of the broker in the simulated network.
 STORED = 0.0004  # Seconds until an appended event is on disk.
 SWEEP = 1.0  # Seconds between checks for clients that do not reply to pings.
-# Seconds without a reply before a connection is closed (`ping_interval` of 1 s, two pings outstanding).
+# Seconds without a reply before a connection is closed (`ping_interval` of 1 s, two pings
+# outstanding).
 UNANSWERED = 2.0
 RESET = 0.004  # Seconds until the broker sees the TCP reset from an exited process.
 
@@ -33,7 +36,8 @@ class Broker:
         self.network = network
         self.log: list[Entry] = []  # The entry with sequence number n is at index n - 1.
         self.up = True  # False during an outage.
-        self.watchers: list[Callable[[Entry], None]] = []  # Simulation hooks that are called for each appended entry.
+        # Simulation hooks that are called for each appended entry.
+        self.watchers: list[Callable[[Entry], None]] = []
         self._of_kind: dict[str, list[Entry]] = {}
         self._ids: set[tuple[str, str]] = set()
         self._links: dict[int, Link] = {}
@@ -50,7 +54,10 @@ class Broker:
     # Event log
 
     def append(self, event: Event, id_: str, expect_last: int | None) -> Reply:
-        """Append an event unless compare-and-set fails. An event with a known ID is not stored again."""
+        """Append an event unless compare-and-set fails.
+
+        An event with a known ID is not stored again.
+        """
         kind = kind_of(event)
         if (kind, id_) in self._ids:
             return "stored"  # This is a retry of an append that already succeeded.
@@ -72,7 +79,9 @@ class Broker:
         """Return the entries after `seq` in order, filtered by `kinds` unless that is None."""
         if kinds is None:
             return self.log[seq:]
-        found = [entry for kind in kinds for entry in self._of_kind.get(kind, ()) if entry.seq > seq]
+        found = [
+            entry for kind in kinds for entry in self._of_kind.get(kind, ()) if entry.seq > seq
+        ]
         return sorted(found, key=lambda entry: entry.seq)
 
     # Connections

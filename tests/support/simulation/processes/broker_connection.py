@@ -1,8 +1,10 @@
-"""A simulated broker connection with ordered delivery, heartbeats and an outbox that survives reconnects.
+"""A simulated broker connection with ordered delivery, heartbeats and an outbox that survives
+reconnects.
 
-Create a `Link` and call `open()`. `post(event, id)` stores an event exactly once, waiting for the broker if necessary.
-`send_heartbeat(...)` drops the heartbeat if there is no connection. The `runs` callback reports whether the owning
-process is executing. Messages for a suspended process are buffered until `resume()`.
+Create a `Link` and call `open()`. `post(event, id)` stores an event exactly once, waiting for the
+broker if necessary. `send_heartbeat(...)` drops the heartbeat if there is no connection. The `runs`
+callback reports whether the owning process is executing. Messages for a suspended process are
+buffered until `resume()`.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ class Link:
         self.host = host  # Host number of the owning process.
         self.name = name  # Connection name, as reported in disconnect advisories.
         self.runs = runs
-        # Subscribed event kinds. None subscribes to all events, heartbeats and disconnect advisories.
+        # Subscribed event kinds. None subscribes to all events, heartbeats and disconnect
+        # advisories.
         self.kinds = kinds
         self._on_entry = on_entry
         self._on_heartbeat = on_heartbeat
@@ -90,7 +93,8 @@ class Link:
         self.client_id = 0  # Client ID of the current session, or 0 while disconnected.
         self.session = 0  # Session counter. Messages from earlier sessions are dropped.
         self.seen = 0  # Highest sequence number that was delivered to the owner or skipped.
-        self.silent_since: float | None = None  # Time since which the broker's pings have had no reply.
+        # Time since which the broker's pings have had no reply.
+        self.silent_since: float | None = None
         self._ended = False
         self._vanished = False
         self._preconnected_at = -1.0  # Time at which the connection was opened with `at_once`.
@@ -161,12 +165,20 @@ class Link:
     # Sending
 
     def post(
-        self, event: Event, id_: str, *, expect_last: int | None = None, done: Callable[[Reply], None] | None = None
+        self,
+        event: Event,
+        id_: str,
+        *,
+        expect_last: int | None = None,
+        done: Callable[[Reply], None] | None = None,
     ) -> Post:
-        """Append an event in order, and resend it with the same ID until the broker acknowledges it."""
+        """Append an event in order, and resend it with the same ID until the broker acknowledges
+        it.
+        """
         post = Post(event, id_, expect_last, done)
         if self._clock.now == self._preconnected_at:
-            self._broker.append(event, id_, expect_last)  # Events of the initial state are stored without delay.
+            # Events of the initial state are stored without delay.
+            self._broker.append(event, id_, expect_last)
             return post
         self._outbox.append(post)
         if self.client_id:
@@ -174,7 +186,10 @@ class Link:
         return post
 
     def withdraw(self, post: Post) -> bool:
-        """Stop retrying an append, which may still be stored. Return False if it was already acknowledged."""
+        """Stop retrying an append, which may still be stored.
+
+        Return False if it was already acknowledged.
+        """
         if post not in self._outbox:
             return False
         self._outbox.remove(post)
@@ -190,7 +205,9 @@ class Link:
         self._transmit_heartbeat(heartbeat)
 
     def _transmit_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
-        self._out_at = when = max(self._out_at, self._clock.now + self._network.segment(self.host, _HOST))
+        self._out_at = when = max(
+            self._out_at, self._clock.now + self._network.segment(self.host, _HOST)
+        )
         if when - self._clock.now < RETRANSMIT:
             self._broker.relay(heartbeat, when)
         else:
@@ -210,7 +227,9 @@ class Link:
 
     def reply(self, session: int, post: Post, reply: Reply, stored: float) -> None:
         """Schedule the broker's reply to an append that reaches the disk in `stored` seconds."""
-        self._in_at = max(self._in_at, self._clock.now + stored + self._network.segment(_HOST, self.host))
+        self._in_at = max(
+            self._in_at, self._clock.now + stored + self._network.segment(_HOST, self.host)
+        )
         self._clock.at(self._in_at, self._on_reply, session, post, reply)
 
     def _on_reply(self, session: int, post: Post, reply: Reply) -> None:

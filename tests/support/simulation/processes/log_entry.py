@@ -12,7 +12,10 @@ Reply = Literal["stored", "stale"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """An event in the log. `at` is the broker's wall-clock time of storage, in seconds since the epoch."""
+    """An event in the log.
+
+    `at` is the broker's wall-clock time of storage, in seconds since the epoch.
+    """
 
     seq: int
     event: Event

@@ -1,8 +1,8 @@
 """A simulated membership service that drives the production reducer like `service_runner.Runner`.
 
-The service first replays the event log and discards the reducer's outputs. It then delivers periodic ticks and
-requested wake-ups, publishes events one at a time with a deadline, and deduplicates concurrent TCP probes. Unlike in
-the real service, a decision takes no time.
+The service first replays the event log and discards the reducer's outputs. It then delivers
+periodic ticks and requested wake-ups, publishes events one at a time with a deadline, and
+deduplicates concurrent TCP probes. Unlike in the real service, a decision takes no time.
 """
 
 from __future__ import annotations
@@ -12,7 +12,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Literal, TypeAlias
 
-from reknit.bus.service_runner.reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
+from reknit.bus.service_runner.reducer_types import (
+    Decision,
+    Disconnected,
+    Publication,
+    ReducerInput,
+    Tick,
+)
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
 from reknit.services.membership.decide import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe, decide
 from reknit.services.membership.state import MembershipState
@@ -110,13 +116,27 @@ class SimulatedService:
 
     def _read(self, entry: Entry) -> None:
         self._apply(
-            ReducerInput(JOB, entry.event, self._clock.now, seq=entry.seq, live=False, id=entry.id, at=entry.at)
+            ReducerInput(
+                JOB,
+                entry.event,
+                self._clock.now,
+                seq=entry.seq,
+                live=False,
+                id=entry.id,
+                at=entry.at,
+            )
         )
 
     def _on_entry(self, entry: Entry) -> None:
         self._deliver_input(
             ReducerInput(
-                JOB, entry.event, self._clock.now, seq=entry.seq, trace=f"{entry.seq}", id=entry.id, at=entry.at
+                JOB,
+                entry.event,
+                self._clock.now,
+                seq=entry.seq,
+                trace=f"{entry.seq}",
+                id=entry.id,
+                at=entry.at,
             )
         )
 
@@ -124,7 +144,9 @@ class SimulatedService:
         self._deliver_input(ReducerInput(JOB, heartbeat, self._clock.now, at=self._broker.wall))
 
     def _on_disconnect(self, client_id: int, name: str) -> None:
-        self._deliver_input(ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall))
+        self._deliver_input(
+            ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall)
+        )
 
     def _tick(self, incarnation: int) -> None:
         if incarnation != self._incarnation:
@@ -137,7 +159,9 @@ class SimulatedService:
         if incarnation == self._incarnation and self._alarm == when:
             self._alarm = None
             if self.running:
-                self._deliver_input(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
+                self._deliver_input(
+                    ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall)
+                )
 
     def _apply(self, message: ReducerInput) -> Decision[MembershipState]:
         before = self.view.log_state.generation
@@ -198,21 +222,29 @@ class SimulatedService:
     # TCP probes
 
     def _probe(self, incarnation: int, probe: TcpProbe, number: int) -> None:
-        """Probe a worker's address, and retry briefly on success because a dying process may still be listening."""
+        """Probe a worker's address, and retry briefly on success because a dying process may still
+        be listening.
+        """
         if incarnation != self._incarnation:
             return
         reach = self._reach(probe.address, self._random.random())
         if reach == "open":
             if number + 1 < len(PROBE_DELAYS):
-                self._clock.after(PROBE_DELAYS[number + 1], self._probe, incarnation, probe, number + 1)
+                self._clock.after(
+                    PROBE_DELAYS[number + 1], self._probe, incarnation, probe, number + 1
+                )
             else:
                 self._pending.discard(probe)
             return
         refused = reach == "refused"
         error = "Connection refused" if refused else f"no answer within {PROBE_TIMEOUT:g} s"
         self._probes += 1
-        out = probe.failed(JOB, self.name, error, refused=refused, unique=f"{self.name}/{self._probes}")
-        self._clock.after(0.004 if refused else PROBE_TIMEOUT, self._on_probe_failed, incarnation, probe, out)
+        out = probe.failed(
+            JOB, self.name, error, refused=refused, unique=f"{self.name}/{self._probes}"
+        )
+        self._clock.after(
+            0.004 if refused else PROBE_TIMEOUT, self._on_probe_failed, incarnation, probe, out
+        )
 
     def _on_probe_failed(self, incarnation: int, probe: TcpProbe, out: Publication) -> None:
         if incarnation == self._incarnation:

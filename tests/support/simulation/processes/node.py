@@ -1,7 +1,7 @@
 """A simulated node whose agent runs the production gossip protocol and supervises one worker.
 
-A node can boot, crash, freeze and reboot under the same name. As simplifications, the agent and the worker send their
-heartbeats together, and a dead worker is always restarted after one second.
+A node can boot, crash, freeze and reboot under the same name. As simplifications, the agent and the
+worker send their heartbeats together, and a dead worker is always restarted after one second.
 """
 
 from __future__ import annotations
@@ -12,7 +12,14 @@ from collections.abc import Sequence
 from typing import Literal, Protocol, TypeAlias
 
 from reknit.config.address import Address
-from reknit.events import AgentJoined, NodeHeartbeat, WorkerDying, WorkerExited, WorkerStarted, heartbeats
+from reknit.events import (
+    AgentJoined,
+    NodeHeartbeat,
+    WorkerDying,
+    WorkerExited,
+    WorkerStarted,
+    heartbeats,
+)
 from reknit.network.gossip.config import LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.members import Roster
@@ -33,7 +40,9 @@ SEEDS = 3  # Number of seed addresses that a booting node contacts.
 PORT = 7946
 
 Crash: TypeAlias = Literal["power", "killed"]
-"""How a node crashes: "power" loses the host silently, and "killed" kills its processes and resets their sockets."""
+"""How a node crashes: "power" loses the host silently, and "killed" kills its processes and resets
+their sockets.
+"""
 
 
 class ClusterInterface(Protocol):
@@ -77,10 +86,12 @@ class Node:
         self.boots = 0  # Boot counter. Callbacks scheduled before the latest boot are ignored.
         self.up = False  # Whether the node's processes exist.
         self.frozen = False  # Whether the node's processes are suspended.
-        self.powered = False  # Whether the host is on, so that its kernel replies to connection attempts.
+        # Whether the host is on, so that its kernel replies to connection attempts.
+        self.powered = False
         self.skew = 0.0  # Error of the wall clock in seconds.
         self.muted = False  # Whether the node's gossip packets are dropped.
-        self.starved: tuple[float, float] | None = None  # Range of the packet processing delay in seconds.
+        # Range of the packet processing delay in seconds.
+        self.starved: tuple[float, float] | None = None
         self.active_faults: set[str] = set()  # Faults that currently affect the node.
         self.healthy_since = -math.inf  # Time at which the last fault ended.
         self.gossip: Gossip | None = None
@@ -103,7 +114,10 @@ class Node:
     # Lifecycle
 
     def boot(self, roster: Roster | None = None) -> None:
-        """Start the agent and its worker. With a roster, both start out connected and know the other nodes."""
+        """Start the agent and its worker.
+
+        With a roster, both start out connected and know the other nodes.
+        """
         preconnected = roster is not None
         self.boots += 1
         if self.boots > 1:
@@ -128,7 +142,12 @@ class Node:
         assert self._link is not None
         host, port = self.address
         event = AgentJoined(
-            node=self.name, run=self.run, host=host, pid=self.index + 1, nproc=1, gossip=f"{host}:{port}"
+            node=self.name,
+            run=self.run,
+            host=host,
+            pid=self.index + 1,
+            nproc=1,
+            gossip=f"{host}:{port}",
         )
         self._link.post(event, f"joined/{self.name}/{self.boots}")
 
@@ -137,10 +156,14 @@ class Node:
         self._started += 1
         self._incarnation = max(self.wall_ms() << 8, self._incarnation + 1)
         port = 20000 + self._incarnation % 20000
-        worker = Worker(self, f"{self.name}-0", self._incarnation, f"{self.address[0]}:{port}", self._random)
+        worker = Worker(
+            self, f"{self.name}-0", self._incarnation, f"{self.address[0]}:{port}", self._random
+        )
         worker.pid = 1000 + self._started
         self.worker = worker
-        event = WorkerStarted(worker=worker.name, incarnation=worker.incarnation, node=self.name, pid=worker.pid)
+        event = WorkerStarted(
+            worker=worker.name, incarnation=worker.incarnation, node=self.name, pid=worker.pid
+        )
         self._link.post(event, f"started/{worker.name}/{worker.incarnation}")
         if at_once:
             worker.start(at_once=True)
@@ -169,14 +192,20 @@ class Node:
             return
         worker.end(reset=True)
         fields = {"worker": worker.name, "incarnation": worker.incarnation, "node": self.name}
-        self._link.post(WorkerDying(**fields, pid=worker.pid), f"dying/{worker.name}/{worker.incarnation}")  # type: ignore[arg-type]
+        self._link.post(
+            WorkerDying(**fields, pid=worker.pid), f"dying/{worker.name}/{worker.incarnation}"
+        )  # type: ignore[arg-type]
         self.clock.after(0.03, self._reaped, self.boots, worker)
 
     def _reaped(self, boots: int, worker: Worker) -> None:
         if boots != self.boots or not self.up or self._link is None:
             return
         exited = WorkerExited(
-            worker=worker.name, incarnation=worker.incarnation, node=self.name, pid=worker.pid, code=-9
+            worker=worker.name,
+            incarnation=worker.incarnation,
+            node=self.name,
+            pid=worker.pid,
+            code=-9,
         )
         self._link.post(exited, f"exited/{worker.name}/{worker.incarnation}")
         self.clock.after(RESTART, self._restart_worker, boots)
@@ -222,7 +251,8 @@ class Node:
         report_fields = gossip.report()
         self._link.send_heartbeat(
             NodeHeartbeat(
-                node=self.name, **(report_fields if self._cluster.reports_rtt else report_fields | {"rtt": {}})
+                node=self.name,
+                **(report_fields if self._cluster.reports_rtt else report_fields | {"rtt": {}}),
             )
         )
 
@@ -233,7 +263,14 @@ class Node:
         me = LocalNode(self.name, self.boots, self.address)
         seed = self._random.getrandbits(48)
         seeds = () if roster is not None else self._cluster.seed_addresses(self)
-        self.gossip = Gossip(me, preset=self._cluster.preset, seed=seed, now=self.clock.now, seeds=seeds, roster=roster)
+        self.gossip = Gossip(
+            me,
+            preset=self._cluster.preset,
+            seed=seed,
+            now=self.clock.now,
+            seeds=seeds,
+            roster=roster,
+        )
         self._timer = math.inf
         self._flush_gossip()
 
@@ -247,7 +284,9 @@ class Node:
         elif self.starved is None:
             self._take(packet, source)
         else:
-            self.clock.after(self._random.uniform(*self.starved), self._read_late, packet, source, self.boots)
+            self.clock.after(
+                self._random.uniform(*self.starved), self._read_late, packet, source, self.boots
+            )
 
     def _read_late(self, packet: Packet, source: Address, boots: int) -> None:
         if boots == self.boots and self.up:

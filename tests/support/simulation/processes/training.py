@@ -1,7 +1,8 @@
 """A model of training progress and of which workers actually have the training state.
 
-Training halts as soon as any member is down, suspended or partitioned, and resumes when a membership change removes
-that member. A joining worker can sync only while a running membership contains a worker with the state.
+Training halts as soon as any member is down, suspended or partitioned, and resumes when a
+membership change removes that member. A joining worker can sync only while a running membership
+contains a worker with the state.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ class Training:
     def __init__(self, clock: Clock, takes_part: Callable[[WorkerKey], bool]) -> None:
         self._clock = clock
         self._takes_part = takes_part
-        self.world: WorldChanged | None = None  # The latest membership, or None before the first one.
+        # The latest membership, or None before the first one.
+        self.world: WorldChanged | None = None
         self.holders: set[WorkerKey] = set()  # Incarnations that have the training state.
-        self.halted: float | None = 0.0  # Time at which training halted, or None while it is running.
+        # Time at which training halted, or None while it is running.
+        self.halted: float | None = 0.0
         self.received_at: dict[
             int, float
         ] = {}  # Maps each generation to the time at which the last worker received it.
@@ -37,14 +40,18 @@ class Training:
     @property
     def step(self) -> int:
         """The number of committed steps."""
-        seconds = self._stepped + (0.0 if self.halted is not None else self._clock.now - self._since)
+        seconds = self._stepped + (
+            0.0 if self.halted is not None else self._clock.now - self._since
+        )
         return int(seconds / STEP)
 
     @property
     def has_state_source(self) -> bool:
         """Whether a running membership contains a healthy worker with the training state."""
         running = self.world is not None and self.world.status == "running"
-        return running and any(self._takes_part(worker_key) for worker_key in self.holders & self._members)
+        return running and any(
+            self._takes_part(worker_key) for worker_key in self.holders & self._members
+        )
 
     def on_world(self, entry: Entry) -> None:
         """Update the model if the appended log entry is a membership change."""
@@ -69,9 +76,16 @@ class Training:
             self.halted = now
 
     def committed(self, first: int) -> StepsCommitted | None:
-        """Return the event that commits the steps from `first` onward, or None if there are no new steps."""
+        """Return the event that commits the steps from `first` onward, or None if there are no new
+        steps.
+        """
         if self.step <= first or self.world is None:
             return None
         return StepsCommitted(
-            run=self.world.run, first=first, last=self.step - 1, generation=self.world.generation, ranges=(), slots=1
+            run=self.world.run,
+            first=first,
+            last=self.step - 1,
+            generation=self.world.generation,
+            ranges=(),
+            slots=1,
         )

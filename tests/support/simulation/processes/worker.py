@@ -1,4 +1,5 @@
-"""A simulated worker that registers, follows membership changes, syncs state and rejoins after an eviction.
+"""A simulated worker that registers, follows membership changes, syncs state and rejoins after an
+eviction.
 
 The worker's node starts it, calls `send_heartbeat` four times per second, and reports its exit.
 """
@@ -8,7 +9,14 @@ from __future__ import annotations
 import random
 from typing import Literal, Protocol
 
-from reknit.events import RingBroken, Terms, WorkerCaughtUp, WorkerHeartbeat, WorkerRegistered, WorldChanged
+from reknit.events import (
+    RingBroken,
+    Terms,
+    WorkerCaughtUp,
+    WorkerHeartbeat,
+    WorkerRegistered,
+    WorldChanged,
+)
 from support.simulation.clock import Clock
 
 from .broker import Broker
@@ -21,7 +29,9 @@ KINDS = ("world.changed",)
 SYNC_SECONDS = (0.2, 0.6)  # Range of seconds that a joining worker takes to sync state.
 _SYNC_RETRY = 0.2
 
-Phase = Literal["starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"]
+Phase = Literal[
+    "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
+]
 
 
 class Host(Protocol):
@@ -42,7 +52,9 @@ class Host(Protocol):
 class Worker:
     """A simulated process of the user's training script."""
 
-    def __init__(self, node: Host, name: str, incarnation: int, address: str, rng: random.Random) -> None:
+    def __init__(
+        self, node: Host, name: str, incarnation: int, address: str, rng: random.Random
+    ) -> None:
         self._node = node
         self._training: Training = node.training
         self._clock = node.clock
@@ -111,19 +123,32 @@ class Worker:
             self.worlds.append(event.generation)
             self._training.received_at[event.generation] = self._clock.now
             self._world = event
-            is_member = any(m.worker == self.name and m.incarnation == self.incarnation for m in event.members)
-            evicted = (self._is_member and not is_member) or (not is_member and self.name in event.removed)
+            is_member = any(
+                m.worker == self.name and m.incarnation == self.incarnation for m in event.members
+            )
+            evicted = (self._is_member and not is_member) or (
+                not is_member and self.name in event.removed
+            )
             self._is_member = is_member
             if evicted and event.status != "finished":
                 self._clock.after(0.1 + 0.2 * self._random.random(), self._rejoin, event.generation)
 
     def _rejoin(self, generation: int) -> None:
-        if self.alive and not self._is_member and self._world is not None and self._world.generation >= generation:
+        if (
+            self.alive
+            and not self._is_member
+            and self._world is not None
+            and self._world.generation >= generation
+        ):
             self.register()
 
     def _sync(self, registration: int) -> None:
         """Finish syncing if a state source is available, and otherwise retry later."""
-        if not self.alive or registration != self._registrations or self.worker_key in self._training.holders:
+        if (
+            not self.alive
+            or registration != self._registrations
+            or self.worker_key in self._training.holders
+        ):
             return
         if not self._node.running or not self._training.has_state_source:
             self._clock.after(_SYNC_RETRY, self._sync, registration)

@@ -1,1 +1,3 @@
-"""Simulates whole jobs in restart mode: submissions, lost event logs, partitions and checkpoint storage."""
+"""Simulates whole jobs in restart mode: submissions, lost event logs, partitions and checkpoint
+storage.
+"""

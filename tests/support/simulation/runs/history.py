@@ -33,7 +33,10 @@ class _Task:
 
 
 class History:
-    """A simulated job. `seen` names the rare situations that have occurred, and `faults` lists the injected faults."""
+    """A simulated job.
+
+    `seen` names the rare situations that have occurred, and `faults` lists the injected faults.
+    """
 
     def __init__(self, seed: int, *, restricts_sizes: bool = False) -> None:
         self.seed = seed
@@ -54,7 +57,9 @@ class History:
         self.usable_sizes: UsableSizes | None = None
         if restricts_sizes:
             least, most = 1, 3
-            self.usable_sizes = UsableSizes(self._rng.choice([(1, 2), (2,), (1, 3)]), "the script requires it")
+            self.usable_sizes = UsableSizes(
+                self._rng.choice([(1, 2), (2,), (1, 3)]), "the script requires it"
+            )
         self.command = JobSubmitted(
             run="",
             script="train.py",
@@ -80,10 +85,14 @@ class History:
             self._require(self._may_fail(), "the job failed without a competitor")
             requeued = self._submit()
             self._run_to_end()
-            self._require(all(node.code == 0 for node in requeued), "a requeued job did not complete")
+            self._require(
+                all(node.code == 0 for node in requeued), "a requeued job did not complete"
+            )
         completed = {one.run for one in self.storage.acknowledged if one.step == STEPS}
         for node in self.nodes:
-            self._require(node.code != 0 or node.memory.spec.run in completed, "exit code 0 without a result")
+            self._require(
+                node.code != 0 or node.memory.spec.run in completed, "exit code 0 without a result"
+            )
         return self
 
     def spawn(self, node: Node, steps: Generator[str | None]) -> None:
@@ -97,21 +106,32 @@ class History:
             raise Violation(f"seed {self.seed}: {problem}; faults: {self.faults}")
 
     def _may_fail(self) -> bool:
-        """Return whether the run had a competitor, was left without a broker, or has met a documented limit."""
-        has_competitor = any(fault in ("compete", "requeue", "partition") for _, fault, _ in self.faults)
+        """Return whether the run had a competitor, was left without a broker, or has met a
+        documented limit.
+        """
+        has_competitor = any(
+            fault in ("compete", "requeue", "partition") for _, fault, _ in self.faults
+        )
         has_lost_broker = bool(self.seen & {"host not replaced", "offline beyond join_timeout"})
-        has_met_limit = "outdated survivor without storage" in self.seen or self._was_replaced_before_its_claim()
+        has_met_limit = (
+            "outdated survivor without storage" in self.seen
+            or self._was_replaced_before_its_claim()
+        )
         return has_competitor or has_lost_broker or has_met_limit
 
     def _was_replaced_before_its_claim(self) -> bool:
-        """Return whether the first run has never reached the storage, and a replacement's run has claimed its term."""
+        """Return whether the first run has never reached the storage, and a replacement's run has
+        claimed its term.
+        """
         runs = [node.memory.spec.run for node in self.nodes if node.memory is not None]
         claimants = {record.run for record in self.storage.records.values()}
         return bool(runs and claimants) and runs[0] not in claimants
 
     def check_takeover(self, term: int) -> None:
         for node in self.nodes:
-            is_renewing = node.renewed_at is not None and self.now - node.renewed_at <= RENEW_SECONDS
+            is_renewing = (
+                node.renewed_at is not None and self.now - node.renewed_at <= RENEW_SECONDS
+            )
             is_alive = node.is_alive and is_renewing and node.memory.spec.term == term
             self._require(not is_alive, "a submission took over a run that is alive")
 
@@ -119,10 +139,17 @@ class History:
         storage = self.storage
         readable = storage.readable()
         owners = {(one.term, one.run, one.controller) for one in (*readable, *storage.acknowledged)}
-        self._require(len(owners) == len({term for term, _, _ in owners}), "two histories own the checkpoints")
-        self._require(not any(one in readable for one in storage.written_late), "two histories own the checkpoints")
+        self._require(
+            len(owners) == len({term for term, _, _ in owners}), "two histories own the checkpoints"
+        )
+        self._require(
+            not any(one in readable for one in storage.written_late),
+            "two histories own the checkpoints",
+        )
         for one in storage.acknowledged:
-            is_kept = any(kept.lineage == one.lineage and kept.number >= one.number for kept in readable)
+            is_kept = any(
+                kept.lineage == one.lineage and kept.number >= one.number for kept in readable
+            )
             self._require(is_kept, "a committed checkpoint was lost")
         if storage.written_late:
             self.seen.add("late commit")
@@ -158,7 +185,9 @@ class History:
 
     def _decide(self) -> None:
         for site, log in self._logs:
-            for publication in log.receive(Tick(), self.now) if log.is_up and log.needs_tick else ():
+            for publication in (
+                log.receive(Tick(), self.now) if log.is_up and log.needs_tick else ()
+            ):
                 if self._has_faults and self._rng.random() < 0.1:
                     self._delayed.append((site, log, publication))
                 else:
@@ -179,7 +208,11 @@ class History:
                     self._apply("partition", task.node)
 
     def _is_due(self, task: _Task) -> bool:
-        return task.node.is_alive and task.sleeps_until <= self.now and task.node.storage_hangs_until <= self.now
+        return (
+            task.node.is_alive
+            and task.sleeps_until <= self.now
+            and task.node.storage_hangs_until <= self.now
+        )
 
     # Faults
 

@@ -8,7 +8,8 @@ from reknit.job.run import lifecycle
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 
-SERVICE_CLOCK_RATE = 0.5  # With this slower clock, one heartbeat in each round does not look like an outage.
+# With this slower clock, one heartbeat in each round does not look like an outage.
+SERVICE_CLOCK_RATE = 0.5
 
 
 def incarnation(number: int) -> str:
@@ -49,9 +50,13 @@ class Log:
             self._ids.add(publication.id)
             self.append(publication.event, now)
 
-    def receive(self, what: Event | NodeHeartbeat | Tick, now: float, seq: int = 0) -> tuple[Publication, ...]:
+    def receive(
+        self, what: Event | NodeHeartbeat | Tick, now: float, seq: int = 0
+    ) -> tuple[Publication, ...]:
         now *= SERVICE_CLOCK_RATE
         decision = decide(self._service, ReducerInput("job", what, now, seq, at=now))
         self._service = decision.state
-        self.needs_tick = not isinstance(what, Tick) and (self.needs_tick or decision.wake is not None)
+        self.needs_tick = not isinstance(what, Tick) and (
+            self.needs_tick or decision.wake is not None
+        )
         return decision.out

@@ -1,4 +1,7 @@
-"""A node with one rank. The decisions of its launcher and its agent are the real ones, and their I/O is modeled."""
+"""A node with one rank.
+
+The decisions of its launcher and its agent are the real ones, and their I/O is modeled.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,8 @@ class Node:
         self.name = name
         self.site = site  # The address of the broker.
         self.hosted: Log | None = None
-        self.isolated_with: Log | None = None  # The only log that the node reaches, if it is behind a partition.
+        # The only log that the node reaches, if it is behind a partition.
+        self.isolated_with: Log | None = None
         self.offline_until = 0.0
         self.storage_hangs_until = 0.0
         self.is_alive = True
@@ -68,11 +72,17 @@ class Node:
     @property
     def is_registered(self) -> bool:
         log = self.log
-        return log is not None and self.registered_with is not None and log.name == self.registered_with.name
+        return (
+            log is not None
+            and self.registered_with is not None
+            and log.name == self.registered_with.name
+        )
 
     @property
     def active_run(self) -> str | None:
-        is_active = self.is_alive and self.memory is not None and not (self.is_signaled or self._finished)
+        is_active = (
+            self.is_alive and self.memory is not None and not (self.is_signaled or self._finished)
+        )
         return self.memory.spec.run if is_active else None
 
     def poll(self) -> None:
@@ -84,7 +94,8 @@ class Node:
             if self.memory is not None:
                 self._read(log)
         elif self.history.now - self._connected_at > JOIN_TIMEOUT:
-            if self.offline_until - self._connected_at > JOIN_TIMEOUT:  # The delays of consecutive faults add up.
+            # The delays of consecutive faults add up.
+            if self.offline_until - self._connected_at > JOIN_TIMEOUT:
                 self.history.seen.add("offline beyond join_timeout")
             self._exit(NodeEnd("failed", has_timed_out=True))
         if self._agent_code is not None and self.is_alive:
@@ -108,11 +119,22 @@ class Node:
     def _enter(self, log: Log) -> None:
         run_state = log.run_state
         history = self.history
-        attending = {node.name for node in history.nodes if node.log is log and node.active_run == run_state.run}
+        attending = {
+            node.name
+            for node in history.nodes
+            if node.log is log and node.active_run == run_state.run
+        }
         joining = lifecycle.JoiningNode(history.command, self.name, rendezvous=True)
-        # The launcher that has requested a run replies within the time for which other launchers wait.
-        is_new = any(run_state.run in node._requested for node in history.nodes if node.is_alive and node.log is log)
-        decision = lifecycle.decide_join("job", run_state, joining, attending, attended=bool(attending) or is_new)
+        # The launcher that has requested a run replies within the time for which other launchers
+        # wait.
+        is_new = any(
+            run_state.run in node._requested
+            for node in history.nodes
+            if node.is_alive and node.log is log
+        )
+        decision = lifecycle.decide_join(
+            "job", run_state, joining, attending, attended=bool(attending) or is_new
+        )
         if isinstance(decision, lifecycle.JoinDecision):
             self._join(log, decision.spec)
         elif self._preparing_for != (log.name, run_state.seq):
@@ -124,16 +146,24 @@ class Node:
             self._requested.add(self._prepared.run)
             log.append(events.RunRequested(spec=self._prepared, after=run_state.seq), history.now)
 
-    def _prepare(self, view: tuple[str, int], run_state: lifecycle.RunState) -> Generator[str | None]:
+    def _prepare(
+        self, view: tuple[str, int], run_state: lifecycle.RunState
+    ) -> Generator[str | None]:
         history = self.history
         storage = history.storage
         started = history.now
         watch = terms.LeaseWatch()
         while self._preparing_for is view:
             latest = max(storage.records, default=0)
-            leases = {f"{term}-{node}": lease for (term, node), lease in storage.leases.items() if term >= latest}
+            leases = {
+                f"{term}-{node}": lease
+                for (term, node), lease in storage.leases.items()
+                if term >= latest
+            }
             watch = watch.after(leases, history.now)
-            verdict = watch.verdict(self.site, awaits_survivors=history.now - started < JOIN_TIMEOUT)
+            verdict = watch.verdict(
+                self.site, awaits_survivors=history.now - started < JOIN_TIMEOUT
+            )
             if verdict == "refuse":
                 history.seen.add("refused submission")
                 self.code = UsageError.exit_code
@@ -146,10 +176,16 @@ class Node:
         if self._preparing_for is not view:
             return
         previous = resume.previous_run(run_state, storage.latest())
-        resumed = resume.run_to_resume("job", history.command, previous, {one.run for one in storage.readable()})
+        resumed = resume.run_to_resume(
+            "job", history.command, previous, {one.run for one in storage.readable()}
+        )
         first_run = (previous.first_run or previous.run) if resumed else ""
         self._prepared = msgspec.structs.replace(
-            history.command, run=f"run-{history.unique()}", term=latest + 1, resume_run=resumed, first_run=first_run
+            history.command,
+            run=f"run-{history.unique()}",
+            term=latest + 1,
+            resume_run=resumed,
+            first_run=first_run,
         )
 
     def _join(self, log: Log, spec: events.JobSubmitted) -> None:
@@ -161,8 +197,12 @@ class Node:
         self._reads = log.name
         self._position = log.run_state.seq
         self.history.spawn(self, self._keep_lease(spec.run))
-        state = agent.initial_state(self.name, "job", spec.run, 1, grace=30, evict_grace=10, host=self.name, pid=1)
-        self.agent = dataclasses.replace(state, training_mode="restart", joined=self._announce(log, again=False))
+        state = agent.initial_state(
+            self.name, "job", spec.run, 1, grace=30, evict_grace=10, host=self.name, pid=1
+        )
+        self.agent = dataclasses.replace(
+            state, training_mode="restart", joined=self._announce(log, again=False)
+        )
         self.dispatch(agent.StartupCompleted(now))
 
     def _keep_lease(self, run: str) -> Generator[str | None]:
@@ -172,8 +212,16 @@ class Node:
             log = self.registered_with
             holds = terms.standing(storage.latest(), spec, log.name) != "superseded"
             if holds:
-                state = "stopping" if self.active_run is None else "running" if self.is_registered else "disconnected"
-                lease = terms.Lease(node=self.name, renewals=self.history.unique(), state=state, broker=self.site)
+                state = (
+                    "stopping"
+                    if self.active_run is None
+                    else "running"
+                    if self.is_registered
+                    else "disconnected"
+                )
+                lease = terms.Lease(
+                    node=self.name, renewals=self.history.unique(), state=state, broker=self.site
+                )
                 storage.leases[spec.term, self.name] = lease
                 self.renewed_at = self.history.now
                 holds = yield from storage.claim(spec, log.name)
@@ -182,7 +230,9 @@ class Node:
                 self.renewed_at = None
                 storage.leases.pop((spec.term, self.name), None)
                 if self.log is log and self.active_run == run:
-                    request = events.RunEndRequested(run=run, outcome="failed", reason="", superseded=True)
+                    request = events.RunEndRequested(
+                        run=run, outcome="failed", reason="", superseded=True
+                    )
                     log.append(request, self.history.now)
             yield SLEEP
 
@@ -193,7 +243,9 @@ class Node:
             self._position = 0
             self._unsent.clear()
             self._on_new_log()
-        if self._registers_at is not None and (now >= self._registers_at or log.run_state.spec is not None):
+        if self._registers_at is not None and (
+            now >= self._registers_at or log.run_state.spec is not None
+        ):
             self._registers_at = None
             if self.active_run is not None:
                 log.append(self.memory, now)
@@ -253,18 +305,30 @@ class Node:
             self._release()
             self.memory = self.agent = self._agent_code = self._finished = self.renewed_at = None
             return
-        outcome = finished.outcome if finished is not None else "failed" if self._is_refused else "drained"
+        outcome = (
+            finished.outcome
+            if finished is not None
+            else "failed"
+            if self._is_refused
+            else "drained"
+        )
         storage = self.history.storage
         latest = storage.latest()
-        if outcome == "completed" and terms.holds_term(latest, finished.run, self.registered_with.name):
+        if outcome == "completed" and terms.holds_term(
+            latest, finished.run, self.registered_with.name
+        ):
             storage.records[latest.term] = msgspec.structs.replace(latest, completed=True)
         # The host keeps its broker until the other nodes have seen the end.
         if (
             finished is None
             or self.hosted is None
-            or not any(n.active_run == finished.run and n.log is self.hosted for n in self.history.nodes)
+            or not any(
+                n.active_run == finished.run and n.log is self.hosted for n in self.history.nodes
+            )
         ):
-            self._exit(NodeEnd(outcome, self._agent_code, signal.SIGTERM if self.is_signaled else None))
+            self._exit(
+                NodeEnd(outcome, self._agent_code, signal.SIGTERM if self.is_signaled else None)
+            )
 
     def _release(self) -> None:
         if self.memory is not None and self.history.now >= self.storage_hangs_until:
@@ -291,7 +355,9 @@ class Node:
             match action:
                 case agent.Fork():
                     pid = self.history.unique()
-                    self.dispatch(agent.Forked(action.worker, pid, pid, trigger.now, f"{self.name}:1"))
+                    self.dispatch(
+                        agent.Forked(action.worker, pid, pid, trigger.now, f"{self.name}:1")
+                    )
                 case agent.StartRanks():
                     self.world = action.world
                     self.commits_for = self.log
@@ -312,10 +378,16 @@ class Node:
     def _train(self, world: events.WorldChanged) -> Generator[str | None]:
         storage = self.history.storage
         spec = self.memory.spec
-        nodes = [node for node in self.history.nodes if any(member.node == node.name for member in world.members)]
+        nodes = [
+            node
+            for node in self.history.nodes
+            if any(member.node == node.name for member in world.members)
+        ]
         saved = [one.step for one in storage.readable() if one.run in (spec.run, spec.resume_run)]
         step = max([*saved[-1:], *(node.step or 0 for node in nodes)])
-        report = events.UsableSizesReported(spec.run, world.generation, "batch", self.history.usable_sizes)
+        report = events.UsableSizesReported(
+            spec.run, world.generation, "batch", self.history.usable_sizes
+        )
         while report.usable is not None and self.world is world:
             if self.is_registered:
                 self.log.append(report, self.history.now)
@@ -326,7 +398,9 @@ class Node:
             return
         while self.world is world:
             yield SLEEP
-            if not all(node.world is world and node.isolated_with is self.isolated_with for node in nodes):
+            if not all(
+                node.world is world and node.isolated_with is self.isolated_with for node in nodes
+            ):
                 continue  # The collective blocks.
             step = min(step + 2, STEPS)
             for node in nodes:

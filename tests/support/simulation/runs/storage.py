@@ -1,4 +1,7 @@
-"""A checkpoint directory. Its operations are those of `RunRecords` and `commit`, and yield between their accesses."""
+"""A checkpoint directory.
+
+Its operations are those of `RunRecords` and `commit`, and yield between their accesses.
+"""
 
 from __future__ import annotations
 
@@ -40,23 +43,37 @@ class Storage:
         return self.records.get(max(self.records, default=0))
 
     def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
-        own = [term for term, record in self.records.items() if record.run == spec.run and term >= spec.term]
+        own = [
+            term
+            for term, record in self.records.items()
+            if record.run == spec.run and term >= spec.term
+        ]
         return self.records.get(max(own, default=0))
 
     def readable(self) -> list[Checkpoint]:
-        found = [one for one in self.checkpoints if not terms.is_late(one.name, self.ends.get(one.term, ()))]
+        found = [
+            one
+            for one in self.checkpoints
+            if not terms.is_late(one.name, self.ends.get(one.term, ()))
+        ]
         return sorted(found, key=lambda one: one.number)
 
     def held_term(self, run: str, event_log: str) -> int | None:
         latest = self.latest()
         if latest is None or not terms.holds_term(latest, run, event_log):
             return None
-        return latest.term if all(term in self.ends for term in self.records if term < latest.term) else None
+        return (
+            latest.term
+            if all(term in self.ends for term in self.records if term < latest.term)
+            else None
+        )
 
     def claim(self, spec: JobSubmitted, event_log: str) -> Generator[None, None, bool]:
         if terms.standing(self.latest(), spec, event_log) == "claimable":
             yield
-            self.records.setdefault(spec.term, msgspec.structs.replace(RunRecord.of(spec), event_log=event_log))
+            self.records.setdefault(
+                spec.term, msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
+            )
             yield
         if terms.standing(self.latest(), spec, event_log) != "held":
             return False
@@ -78,7 +95,9 @@ class Storage:
         yield MID_COMMIT
         number = max((one.number for one in self.checkpoints), default=0) + 1
         yield MID_COMMIT
-        checkpoint = Checkpoint(name, number, term, spec.run, spec.first_run or spec.run, step, controller)
+        checkpoint = Checkpoint(
+            name, number, term, spec.run, spec.first_run or spec.run, step, controller
+        )
         self.checkpoints.append(checkpoint)
         self.uncommitted.remove(name)
         if term in self.ends:
@@ -94,4 +113,6 @@ class Storage:
         yield
         if self.held_term(spec.run, event_log) is not None:
             yield
-            self.checkpoints = [one for one in self.checkpoints if not any(one is old for old in listed[:-1])]
+            self.checkpoints = [
+                one for one in self.checkpoints if not any(one is old for old in listed[:-1])
+            ]

@@ -20,14 +20,28 @@ def test_compare_reports_differences_and_their_size() -> None:
     }
     b = {
         "model": {"w": torch.tensor([3.0, 4.5, -0.0]), "n": torch.tensor(3), "half": torch.ones(2)},
-        "optimizer": {"param_groups": [{"lr": 0.2}], "state": {0: {"step": torch.tensor(1.0)}}, "new": 1},
+        "optimizer": {
+            "param_groups": [{"lr": 0.2}],
+            "state": {0: {"step": torch.tensor(1.0)}},
+            "new": 1,
+        },
     }
     found, total = compare(a, b)
     assert total == 6
     weights, half, rate, new = found
-    assert (weights.name, weights.changed, weights.elements, weights.largest) == ("model.w", 2, 3, 0.5)
+    assert (weights.name, weights.changed, weights.elements, weights.largest) == (
+        "model.w",
+        2,
+        3,
+        0.5,
+    )
     assert weights.relative == 0.1
-    assert (half.name, half.a, half.b, half.changed) == ("model.half", "bfloat16 (2,)", "float32 (2,)", 0)
+    assert (half.name, half.a, half.b, half.changed) == (
+        "model.half",
+        "bfloat16 (2,)",
+        "float32 (2,)",
+        0,
+    )
     assert (rate.name, rate.a, rate.b) == ("optimizer.param_groups.0.lr", "0.1", "0.2")
     assert (new.name, new.a, new.b) == ("optimizer.new", "", "1")
     assert compare(a, a) == ([], 5)

@@ -79,7 +79,9 @@ def test_loaded_state_resumes_in_plain_pytorch(tmp_path: Path) -> None:
     assert same(state["model"], net.state_dict())
     file = tmp_path / "model.pt"
     torch.save(state["model"], file)
-    assert file.stat().st_size < 6000, "the tensors must not be views of the whole checkpoint buffer"
+    assert file.stat().st_size < 6000, (
+        "the tensors must not be views of the whole checkpoint buffer"
+    )
     written = write(path, tmp_path / "all.pt", what="all")
     assert written.left_out == ()
     for source in (state, torch.load(tmp_path / "all.pt", weights_only=True)):
@@ -100,12 +102,17 @@ def test_exported_weights_load_with_torch_and_safetensors(tmp_path: Path) -> Non
         written = write(path, tmp_path / "new" / name)
         assert (written.what, written.left_out) == ("net", ("optimizer",))
         file = tmp_path / "new" / name
-        weights = load_file(file) if name.endswith("safetensors") else torch.load(file, weights_only=True)
+        weights = (
+            load_file(file) if name.endswith("safetensors") else torch.load(file, weights_only=True)
+        )
         assert same(weights, net.state_dict())
         Net().load_state_dict(weights)
         with pytest.raises(UsageError, match="already exists"):
             write(path, file)
-    assert sorted(one.name for one in (tmp_path / "new").iterdir()) == ["model.pt", "model.safetensors"]
+    assert sorted(one.name for one in (tmp_path / "new").iterdir()) == [
+        "model.pt",
+        "model.safetensors",
+    ]
 
 
 def test_dcp_export_loads_with_dcp(tmp_path: Path) -> None:
@@ -131,7 +138,9 @@ def test_hf_export_loads_with_from_pretrained(tmp_path: Path, compiled: bool) ->
     tracked = Tracked(model=torch.compile(model) if compiled else model)
     written = write(save(tmp_path, 3, tracked=tracked), tmp_path / "mine")
     assert written.form == "hf"
-    again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "mine", output_loading_info=True)
+    again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(
+        tmp_path / "mine", output_loading_info=True
+    )
     assert not any(loading_info.values()), loading_info
     assert same(again.state_dict(), model.state_dict())
     tokens = torch.tensor([[1, 2, 3]])
@@ -153,7 +162,9 @@ def test_hf_export_supports_other_model_families(tmp_path: Path) -> None:
         model = transformers.AutoModelForCausalLM.from_config(config)
         directory = tmp_path / config.model_type
         write(save(tmp_path, 3, f"a-{config.model_type}", tracked=Tracked(model=model)), directory)
-        again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(directory, output_loading_info=True)
+        again, loading_info = transformers.AutoModelForCausalLM.from_pretrained(
+            directory, output_loading_info=True
+        )
         assert not any(loading_info.values()), loading_info
         assert same(again.state_dict(), model.state_dict())
         assert again.dtype == model.dtype
@@ -163,7 +174,9 @@ def test_hf_export_rejects_peft_model(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     peft = pytest.importorskip("peft")
     config = transformers.GPT2Config(vocab_size=11, n_embd=8, n_layer=1, n_head=2, n_positions=8)
-    model = peft.get_peft_model(transformers.GPT2LMHeadModel(config), peft.LoraConfig(target_modules=["c_attn"]))
+    model = peft.get_peft_model(
+        transformers.GPT2LMHeadModel(config), peft.LoraConfig(target_modules=["c_attn"])
+    )
     path = save(tmp_path, 3, tracked=Tracked(model=model))
     with pytest.raises(UsageError, match="adapters"):
         write(path, tmp_path / "mine")
@@ -177,7 +190,9 @@ def test_averaged_model_is_exported_with_original_names(tmp_path: Path) -> None:
     path = save(tmp_path, 3, tracked=Tracked(net=net, average=average))
     write(path, tmp_path / "a.pt", what="average")
     Net().load_state_dict(torch.load(tmp_path / "a.pt", weights_only=True))
-    assert write(path, tmp_path / "b.pt").what == "net", "the averaged model must not be exported by default"
+    assert write(path, tmp_path / "b.pt").what == "net", (
+        "the averaged model must not be exported by default"
+    )
 
 
 def test_wrapper_prefixes_are_removed(tmp_path: Path) -> None:
@@ -236,7 +251,9 @@ class Stateful:
 
 
 def test_values_unsupported_by_weights_only_are_omitted_and_listed(tmp_path: Path) -> None:
-    tracked = Tracked(model=nn.Linear(2, 2), **{name: Stateful({"v": value}) for name, value in VALUES.items()})
+    tracked = Tracked(
+        model=nn.Linear(2, 2), **{name: Stateful({"v": value}) for name, value in VALUES.items()}
+    )
     written = write(save(tmp_path, 3, tracked=tracked), tmp_path / "all.pt", what="all")
     state = torch.load(tmp_path / "all.pt", weights_only=True)
     assert set(state) == {"model", "plain", "ordered", "counter", "reknit"}

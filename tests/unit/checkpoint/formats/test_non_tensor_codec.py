@@ -29,7 +29,9 @@ def round_trip(value: Any) -> Any:
         return len(tensors) - 1
 
     coded = Encoder(take).encode(value, "x")
-    return decode(msgpack_codec.unpack(msgpack_codec.pack(coded)), lambda number: tensors[number].clone())
+    return decode(
+        msgpack_codec.unpack(msgpack_codec.pack(coded)), lambda number: tensors[number].clone()
+    )
 
 
 def bits(number: float) -> bytes:
@@ -37,7 +39,10 @@ def bits(number: float) -> bytes:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Return whether two values are recursively equal in type and value. Floats are compared bitwise."""
+    """Return whether two values are recursively equal in type and value.
+
+    Floats are compared bitwise.
+    """
     if type(a) is not type(b):
         return False
     if isinstance(a, float):
@@ -74,8 +79,12 @@ plain = (
     | st.binary(max_size=20)
     | st.binary(max_size=9).map(bytearray)
     | st.complex_numbers(allow_nan=False)
-    | st.sampled_from([torch.float32, torch.bfloat16, torch.device("cpu"), torch.Size([2, 3]), torch.Size([])])
-    | st.sampled_from([np.float64(1.5), np.int8(-3), np.bool_(True), np.str_("é"), np.datetime64("2020-01-01")])
+    | st.sampled_from(
+        [torch.float32, torch.bfloat16, torch.device("cpu"), torch.Size([2, 3]), torch.Size([])]
+    )
+    | st.sampled_from(
+        [np.float64(1.5), np.int8(-3), np.bool_(True), np.str_("é"), np.datetime64("2020-01-01")]
+    )
 )
 keys = (
     st.integers()
@@ -84,7 +93,9 @@ keys = (
     | st.tuples(st.integers(), st.text(max_size=3))
     | st.none()
 )
-hashable = st.integers() | st.text(st.characters(), max_size=5) | st.frozensets(st.integers(), max_size=3)
+hashable = (
+    st.integers() | st.text(st.characters(), max_size=5) | st.frozensets(st.integers(), max_size=3)
+)
 
 
 def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
@@ -135,7 +146,12 @@ def test_arrays_keep_dtype_shape_and_bits(array: np.ndarray[Any, Any]) -> None:
 def test_numpy_generator_state_round_trips() -> None:
     generator = np.random.default_rng(3)
     generator.random(5)
-    state = round_trip({"g": generator.bit_generator.state, "legacy": np.random.RandomState(1).get_state(legacy=True)})
+    state = round_trip(
+        {
+            "g": generator.bit_generator.state,
+            "legacy": np.random.RandomState(1).get_state(legacy=True),
+        }
+    )
     other = np.random.default_rng(0)
     other.bit_generator.state = state["g"]
     assert other.random() == generator.random()

@@ -16,7 +16,9 @@ SETS = st.frozensets(st.integers(0, 40))
 
 
 def checked_set(found: Spans) -> set[int]:
-    """Assert that the ranges are sorted, nonempty and nonadjacent, and return their numbers as a set."""
+    """Assert that the ranges are sorted, nonempty and nonadjacent, and return their numbers as a
+    set.
+    """
     assert all(first < end for first, end in found)
     assert all(before[1] < after[0] for before, after in itertools.pairwise(found))
     return set(ranges.numbers(found))
@@ -32,7 +34,10 @@ def checked_set(found: Spans) -> set[int]:
     ],
 )
 def test_binary_operations_match_set_operations(
-    of_spans: Callable[..., Spans], of_sets: Callable[..., frozenset[int]], a: frozenset[int], b: frozenset[int]
+    of_spans: Callable[..., Spans],
+    of_sets: Callable[..., frozenset[int]],
+    a: frozenset[int],
+    b: frozenset[int],
 ) -> None:
     assert checked_set(of_spans(ranges.from_numbers(a), ranges.from_numbers(b))) == of_sets(a, b)
 

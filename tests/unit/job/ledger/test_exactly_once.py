@@ -1,4 +1,6 @@
-"""Tests that the sample ledger accepts valid histories and reports each injected fault with its records."""
+"""Tests that the sample ledger accepts valid histories and reports each injected fault with its
+records.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,16 @@ import msgspec
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.events import CheckpointRestored, Event, JobFinished, JobSubmitted, OrderDrawn, Range, StepsCommitted, Terms
+from reknit.events import (
+    CheckpointRestored,
+    Event,
+    JobFinished,
+    JobSubmitted,
+    OrderDrawn,
+    Range,
+    StepsCommitted,
+    Terms,
+)
 from reknit.job.ledger.exactly_once import verify
 from reknit.job.ledger.report import Proof
 from reknit.job.sampling.micro_batch_assignment import split
@@ -37,7 +48,16 @@ def test_failure_free_run_is_verified() -> None:
 def test_proof_serializes_to_json() -> None:
     plain = json.loads(json.dumps(verify(baseline_events()).to_dict()))
     assert plain["ok"] is True
-    assert {"run", "epochs", "steps", "samples", "rollbacks", "generations", "computed_again", "problems"} <= set(plain)
+    assert {
+        "run",
+        "epochs",
+        "steps",
+        "samples",
+        "rollbacks",
+        "generations",
+        "computed_again",
+        "problems",
+    } <= set(plain)
 
 
 def test_unfinished_run_is_verified_up_to_last_commit() -> None:
@@ -66,7 +86,12 @@ def test_completed_run_fails_verification_when_last_step_is_missing() -> None:
 
 
 def test_early_exit_from_loop_is_reported() -> None:
-    proof = verify([*baseline_events(finish=False, steps=6), JobFinished(run="r1", outcome="completed", step=6)])
+    proof = verify(
+        [
+            *baseline_events(finish=False, steps=6),
+            JobFinished(run="r1", outcome="completed", step=6),
+        ]
+    )
     assert proof.ok
     assert proof.missing == "steps 6..9 were never run: the script left the loop early"
 
@@ -82,7 +107,9 @@ def test_early_exit_from_loop_is_reported() -> None:
         ((), "slots 0..3 are not assigned to any worker"),
     ],
 )
-def test_invalid_slot_coverage_is_reported(ranges: tuple[tuple[str, int, int], ...], text: str) -> None:
+def test_invalid_slot_coverage_is_reported(
+    ranges: tuple[tuple[str, int, int], ...], text: str
+) -> None:
     wrong = tuple(Range(worker=w, first=a, end=b) for w, a, b in ranges)
     proof = verify(replaced(baseline_events(), 3, ranges=wrong))
     assert proof.problems[0] == f"record 8 (step 3, generation 1): {text}"
@@ -94,7 +121,9 @@ def test_conflict_names_both_records() -> None:
     other = msgspec.structs.replace(events[7], chains=(99,))
     proof = verify([*events[:-1], other, events[-1]])
     assert len(proof.problems) == 1
-    assert "step 3 is recorded twice with the same workers but different results" in proof.problems[0]
+    assert (
+        "step 3 is recorded twice with the same workers but different results" in proof.problems[0]
+    )
     assert "record 8 (generation 1, a 0..1, b 2..3" in proof.problems[0]
     assert "record 15 (generation 1" in proof.problems[0]
 
@@ -123,19 +152,26 @@ def test_step_may_be_recomputed_after_its_workers_are_lost() -> None:
     again = msgspec.structs.replace(
         events[9], generation=2, ranges=(Range(worker="b", first=0, end=4),), computed_again=4
     )
-    rest = [msgspec.structs.replace(e, generation=2) if isinstance(e, StepsCommitted) else e for e in events[10:]]
+    rest = [
+        msgspec.structs.replace(e, generation=2) if isinstance(e, StepsCommitted) else e
+        for e in events[10:]
+    ]
     proof = verify([*events[:10], again, *rest])
     assert proof.ok, proof.text()
     assert proof.computed_again == 4
     # Two different records for one step in the same generation are a conflict.
     assert not verify([*events[:10], msgspec.structs.replace(again, generation=1), *events[10:]]).ok
     # They do not conflict if the ring bypassed a failed worker in between.
-    assert verify([*events[:10], msgspec.structs.replace(again, generation=1, dead=1), *events[10:]]).ok
+    assert verify(
+        [*events[:10], msgspec.structs.replace(again, generation=1, dead=1), *events[10:]]
+    ).ok
 
 
 def test_restore_discards_steps_after_checkpoint() -> None:
     events = baseline_events(finish=False, steps=8)
-    restored = CheckpointRestored(run="r1", checkpoint="c5", step=5, worker="c", generation=2, chain=chain_of(4))
+    restored = CheckpointRestored(
+        run="r1", checkpoint="c5", step=5, worker="c", generation=2, chain=chain_of(4)
+    )
     again = [
         StepsCommitted(
             run="r1",
@@ -150,7 +186,10 @@ def test_restore_discards_steps_after_checkpoint() -> None:
     ]
     zombie = msgspec.structs.replace(events[-1], first=8, last=8, chains=(chain_of(8),))
     end = JobFinished(run="r1", outcome="completed", step=10)
-    for log in ([*events, restored, *again, end], [*events, restored, again[0], zombie, *again[1:], end]):
+    for log in (
+        [*events, restored, *again, end],
+        [*events, restored, again[0], zombie, *again[1:], end],
+    ):
         proof = verify(log)
         assert proof.ok, proof.text()
         assert (proof.rollbacks, proof.lost_steps, proof.steps) == (1, 3, 10)
@@ -162,7 +201,9 @@ def test_restore_discards_steps_after_checkpoint() -> None:
 
 
 def test_restore_with_mismatched_hash_is_reported() -> None:
-    restored = CheckpointRestored(run="r1", checkpoint="c5", step=5, worker="c", generation=2, chain=1)
+    restored = CheckpointRestored(
+        run="r1", checkpoint="c5", step=5, worker="c", generation=2, chain=1
+    )
     proof = verify([*baseline_events(finish=False, steps=8), restored])
     assert "loaded checkpoint c5 at step 5" in proof.problems[0]
 
@@ -174,11 +215,23 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
     events.append(JobFinished(run="r1", outcome="stopped", step=8))
     events += [JobSubmitted(run="r2", script="t.py"), registered("c", terms, run="r2")]
     events.append(world(2, member("c"), run="r2"))
-    events.append(CheckpointRestored(run="r2", checkpoint="c5", step=5, worker="c", generation=2, chain=chain_of(4)))
+    events.append(
+        CheckpointRestored(
+            run="r2", checkpoint="c5", step=5, worker="c", generation=2, chain=chain_of(4)
+        )
+    )
     for s in range(5, 10):
         ranges = (Range(worker="c", first=0, end=4),)
         events.append(
-            StepsCommitted(run="r2", first=s, last=s, generation=2, ranges=ranges, slots=4, chains=(chain_of(s),))
+            StepsCommitted(
+                run="r2",
+                first=s,
+                last=s,
+                generation=2,
+                ranges=ranges,
+                slots=4,
+                chains=(chain_of(s),),
+            )
         )
     if not more_epochs:
         events.append(JobFinished(run="r2", outcome="completed", step=10))
@@ -200,7 +253,13 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
 def test_checkpoint_proves_earlier_steps_when_event_log_is_new(step: int, verified: int) -> None:
     events = baseline_events()
     restored = CheckpointRestored(
-        run="r1", checkpoint="r0-1", step=step, worker="a", generation=1, chain=1, verified_steps=verified
+        run="r1",
+        checkpoint="r0-1",
+        step=step,
+        worker="a",
+        generation=1,
+        chain=1,
+        verified_steps=verified,
     )
     proof = verify([*events[:4], restored, *events[4 + step :]])
     if verified < step:
@@ -216,7 +275,9 @@ def test_state_loaded_by_script_is_reported() -> None:
     events.append(CheckpointRestored(run="r1", checkpoint="", step=5, worker="c", generation=1))
     ranges = (Range(worker="c", first=0, end=4),)
     events += [
-        StepsCommitted(run="r1", first=s, last=s, generation=1, ranges=ranges, slots=4, chains=(chain_of(s),))
+        StepsCommitted(
+            run="r1", first=s, last=s, generation=1, ranges=ranges, slots=4, chains=(chain_of(s),)
+        )
         for s in range(5, 10)
     ]
     proof = verify([*events, JobFinished(run="r1", outcome="completed", step=10)])
@@ -253,7 +314,15 @@ def test_verification_scales_to_100000_steps() -> None:
     for first in range(0, schedule.steps, 20):
         chains = tuple(range(first + 1, first + 21))
         events.append(
-            StepsCommitted(run="r1", first=first, last=first + 19, generation=1, ranges=ranges, slots=4, chains=chains)
+            StepsCommitted(
+                run="r1",
+                first=first,
+                last=first + 19,
+                generation=1,
+                ranges=ranges,
+                slots=4,
+                chains=chains,
+            )
         )
     proof = verify(events)
     assert proof.ok
@@ -263,25 +332,49 @@ def test_verification_scales_to_100000_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("micro_batch", "slots", "resume_step"), [(6, 2, 3), (3, 2, 6), (6, 4, -1), (12, 1, 3), (2, 3, 6)]
+    ("micro_batch", "slots", "resume_step"),
+    [(6, 2, 3), (3, 2, 6), (6, 4, -1), (12, 1, 3), (2, 3, 6)],
 )
-def test_run_resumed_with_different_batch_size_is_verified(micro_batch: int, slots: int, resume_step: int) -> None:
-    """The first run completes three steps of 12 samples, and the second run continues with another batch shape."""
+def test_run_resumed_with_different_batch_size_is_verified(
+    micro_batch: int, slots: int, resume_step: int
+) -> None:
+    """The first run completes three steps of 12 samples, and the second run continues with another
+    batch shape.
+    """
     schedule = SampleSchedule(50, micro_batch, slots, 2, 7)
     if resume_step < 0:
         with pytest.raises(UsageError):
             schedule.after(SampleSchedule(50, 3, 4, 2, 7), 3)
         return
     terms = msgspec.structs.replace(TERMS, micro_batch=micro_batch, slots=slots)
-    events = [*baseline_events(finish=False, steps=3), JobFinished(run="r1", outcome="stopped", step=3)]
-    events += [JobSubmitted(run="r2", script="t.py"), registered("a", terms, run="r2"), world(2, member("a"), run="r2")]
+    events = [
+        *baseline_events(finish=False, steps=3),
+        JobFinished(run="r1", outcome="stopped", step=3),
+    ]
+    events += [
+        JobSubmitted(run="r2", script="t.py"),
+        registered("a", terms, run="r2"),
+        world(2, member("a"), run="r2"),
+    ]
     restored = CheckpointRestored(
-        run="r2", checkpoint="r1-1", step=resume_step, worker="a", generation=2, chain=chain_of(2), counted=3
+        run="r2",
+        checkpoint="r1-1",
+        step=resume_step,
+        worker="a",
+        generation=2,
+        chain=chain_of(2),
+        counted=3,
     )
     events.append(restored)
     events += [
         StepsCommitted(
-            run="r2", first=step, last=step, generation=2, ranges=split(slots, ["a"]), slots=slots, chains=(step + 99,)
+            run="r2",
+            first=step,
+            last=step,
+            generation=2,
+            ranges=split(slots, ["a"]),
+            slots=slots,
+            chains=(step + 99,),
         )
         for step in range(resume_step, schedule.steps)
     ]
@@ -314,20 +407,35 @@ def verify_run(terms: Terms, steps: int, *orders: OrderDrawn, finish: bool = Tru
                 orders=() if step else orders,
             )
         )
-    return verify([*events, JobFinished(run="r1", outcome="completed", step=steps)] if finish else events)
+    return verify(
+        [*events, JobFinished(run="r1", outcome="completed", step=steps)] if finish else events
+    )
 
 
-DRAWN = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7, order="drawn", batches=10)  # Three steps per epoch.
+# Three steps per epoch.
+DRAWN = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7, order="drawn", batches=10)
 
 
 def order_drawn(epoch: int, samples: int = 50, distinct: int = 50, digest: int = 5) -> OrderDrawn:
-    return OrderDrawn(run="r1", epoch=epoch, worker="a", digest=digest, batches=10, samples=samples, distinct=distinct)
+    return OrderDrawn(
+        run="r1",
+        epoch=epoch,
+        worker="a",
+        digest=digest,
+        batches=10,
+        samples=samples,
+        distinct=distinct,
+    )
 
 
 @pytest.mark.parametrize(
     ("orders", "claim", "how"),
     [
-        ((order_drawn(0), order_drawn(1)), "every sample was used in exactly one", ["drawn", "drawn"]),
+        (
+            (order_drawn(0), order_drawn(1)),
+            "every sample was used in exactly one",
+            ["drawn", "drawn"],
+        ),
         (
             (order_drawn(0, 30, 30), order_drawn(1, 30, 30)),
             "every sample from the sampler was used in exactly one",
@@ -338,7 +446,11 @@ def order_drawn(epoch: int, samples: int = 50, distinct: int = 50, digest: int =
             "every micro-batch from the sampler was used in exactly one",
             ["drawn", "repeated"],
         ),
-        ((order_drawn(0),), "every micro-batch from the sampler was used in exactly one", ["drawn", "unreported"]),
+        (
+            (order_drawn(0),),
+            "every micro-batch from the sampler was used in exactly one",
+            ["drawn", "unreported"],
+        ),
     ],
 )
 def test_claim_for_custom_sampler_depends_on_reported_orders(
@@ -361,14 +473,24 @@ def test_samples_skipped_by_drop_last_are_reported() -> None:
     proof = verify_run(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, left_out=2), 4)
     assert proof.ok, proof.text()
     assert (proof.samples, proof.epochs[0].once) == (48, True)
-    assert "every sample (except the 2 per epoch that drop_last skips) was used in exactly one" in proof.text()
+    assert (
+        "every sample (except the 2 per epoch that drop_last skips) was used in exactly one"
+        in proof.text()
+    )
 
 
 def test_generated_and_streamed_data_are_verified() -> None:
-    draws = verify_run(Terms(slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order="draws"), 6)
+    draws = verify_run(
+        Terms(slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order="draws"), 6
+    )
     assert draws.ok
-    assert "every generated micro-batch was used in exactly one committed step per epoch" in draws.text()
-    terms = Terms(slots=4, micro_batch=3, samples=1, epochs=2, seed=7, order="stream", batches=4 * ENDLESS)
+    assert (
+        "every generated micro-batch was used in exactly one committed step per epoch"
+        in draws.text()
+    )
+    terms = Terms(
+        slots=4, micro_batch=3, samples=1, epochs=2, seed=7, order="stream", batches=4 * ENDLESS
+    )
     stream = verify_run(terms, 9)
     assert stream.ok, stream.text()
     assert "every micro-batch of each stream partition was used in exactly one" in stream.text()

@@ -1,4 +1,6 @@
-"""Tests for the sample ledger's memory usage on long runs and for looking up where a sample was used."""
+"""Tests for the sample ledger's memory usage on long runs and for looking up where a sample was
+used.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,11 @@ MIB = 1 << 20
 
 def memory(field: str) -> int:
     """Return a memory field of /proc/self/status in bytes."""
-    (line,) = (text for text in Path("/proc/self/status").read_text().splitlines() if text.startswith(field))
+    (line,) = (
+        text
+        for text in Path("/proc/self/status").read_text().splitlines()
+        if text.startswith(field)
+    )
     return int(line.split()[1]) << 10
 
 
@@ -90,7 +96,9 @@ def test_sample_lookup_matches_schedule(seed: int) -> None:
             for slot in range(first, end):
                 for sample in schedule.slot_samples(step, slot):
                     epoch = schedule.epoch_of(step)
-                    assert found[int(sample)][epoch] == SampleUse(epoch, step, slot, worker, span.generation, "r1")
+                    assert found[int(sample)][epoch] == SampleUse(
+                        epoch, step, slot, worker, span.generation, "r1"
+                    )
 
 
 def record(run: str, step: int, slots: int, worker: str, generation: int) -> StepsCommitted:
@@ -108,11 +116,21 @@ def record(run: str, step: int, slots: int, worker: str, generation: int) -> Ste
 def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
     terms = Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)
     other = Terms(slots=2, micro_batch=3, samples=50, epochs=1, seed=7)
-    events: list[Event] = [JobSubmitted(run="r1", script="t.py"), registered("a", terms), world(1, member("a"))]
+    events: list[Event] = [
+        JobSubmitted(run="r1", script="t.py"),
+        registered("a", terms),
+        world(1, member("a")),
+    ]
     events += [record("r1", step, 4, "a", 1) for step in range(3)]
-    events += [JobSubmitted(run="r2", script="t.py"), registered("b", other, run="r2"), world(2, member("b"), run="r2")]
+    events += [
+        JobSubmitted(run="r2", script="t.py"),
+        registered("b", other, run="r2"),
+        world(2, member("b"), run="r2"),
+    ]
     events.append(
-        CheckpointRestored(run="r2", checkpoint="c", step=4, worker="b", generation=2, chain=chain_of(1), counted=2)
+        CheckpointRestored(
+            run="r2", checkpoint="c", step=4, worker="b", generation=2, chain=chain_of(1), counted=2
+        )
     )
     events += [record("r2", step, 2, "b", 2) for step in range(4, 6)]
     line = ledger_of(events).line()
@@ -134,13 +152,30 @@ def empty_history(terms: Terms) -> StepHistory:
 
 def test_sample_lookup_explains_missing_results() -> None:
     with pytest.raises(UsageError, match="sample index 50 is out of range"):
-        list(find_uses(empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50))
+        list(
+            find_uses(
+                empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50
+            )
+        )
     with pytest.raises(UsageError, match="uses its own sampler"):
         list(
             find_uses(
-                empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="drawn", batches=9)), 1
+                empty_history(
+                    Terms(
+                        slots=4,
+                        micro_batch=3,
+                        samples=50,
+                        epochs=1,
+                        seed=7,
+                        order="drawn",
+                        batches=9,
+                    )
+                ),
+                1,
             )
         )
-    line = empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2))
+    line = empty_history(
+        Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2)
+    )
     line.commit(record("r1", 0, 4, "a", 1), 9)
     assert [use.missing for use in find_uses(line, 49)] == ["skipped by drop_last"]

@@ -1,4 +1,6 @@
-"""Property tests: the sample ledger accepts random valid histories and detects faults injected into them."""
+"""Property tests: the sample ledger accepts random valid histories and detects faults injected into
+them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,11 @@ def test_prefix_of_valid_history_has_no_conflicts(seed: int, cut: float) -> None
 def test_injected_fault_is_detected(seed: int, data: st.DataObject) -> None:
     events = random_history(seed).events
     original = verify(events)
-    candidates = [i for i, e in enumerate(events) if isinstance(e, StepsCommitted) and _is_only_record(events, i)]
+    candidates = [
+        i
+        for i, e in enumerate(events)
+        if isinstance(e, StepsCommitted) and _is_only_record(events, i)
+    ]
     if not candidates:
         return
     at = data.draw(st.sampled_from(candidates))
@@ -54,7 +60,9 @@ def test_injected_fault_is_detected(seed: int, data: st.DataObject) -> None:
 
 @given(seed=st.integers(0, 2**32), recent=st.integers(1, 4), data=st.data())
 @settings(max_examples=150, deadline=None)
-def test_evicting_old_steps_does_not_change_result(seed: int, recent: int, data: st.DataObject) -> None:
+def test_evicting_old_steps_does_not_change_result(
+    seed: int, recent: int, data: st.DataObject
+) -> None:
     events = random_history(seed).events
     records = [i for i, e in enumerate(events) if isinstance(e, StepsCommitted)]
     name = data.draw(st.sampled_from(["", *sorted(FAULTS)]))
@@ -82,7 +90,9 @@ def test_log_is_reread_only_when_old_step_is_recorded_again() -> None:
 
 
 def _is_only_record(events: list[Event], at: int) -> bool:
-    """Return whether the event at index `at` is the only record of its steps in a history without restores."""
+    """Return whether the event at index `at` is the only record of its steps in a history without
+    restores.
+    """
     record = events[at]
     assert isinstance(record, StepsCommitted)
     others = [e for i, e in enumerate(events) if isinstance(e, StepsCommitted) and i != at]

@@ -56,14 +56,20 @@ class Job:
         for event in events:
             self.status = apply_event(self.status, event, time)
             self.timeline = reducer.apply_event(self.timeline, event, self.status, 1000 + time)
-            if {kind_of(event), kind_of(event).partition(".")[0]} & set(subscriptions.for_launcher(self.mode)):
+            if {kind_of(event), kind_of(event).partition(".")[0]} & set(
+                subscriptions.for_launcher(self.mode)
+            ):
                 status = self.launcher_status = apply_event(self.launcher_status, event, time)
-                self.launcher_timeline = reducer.apply_event(self.launcher_timeline, event, status, 1000 + time)
+                self.launcher_timeline = reducer.apply_event(
+                    self.launcher_timeline, event, status, 1000 + time
+                )
 
     def submit(self, time: float, run: str, **fields: Any) -> None:
         self.run = run
         self.at(time, JobSubmitted(run=run, script="train.py", mode=self.mode, **fields))
-        self.at(time, *(AgentJoined(node=node, run=run, host=node, pid=1, nproc=1) for node in "ab"))
+        self.at(
+            time, *(AgentJoined(node=node, run=run, host=node, pid=1, nproc=1) for node in "ab")
+        )
 
     def fork(self, time: float) -> None:
         self.incarnation += 1
@@ -71,11 +77,16 @@ class Job:
 
     def world(self, time: float, nodes: str, **fields: Any) -> None:
         self.generation += 1
-        members = tuple(Member(worker=n, incarnation=self.incarnation, node=n, pid=1, address="h:1") for n in nodes)
+        members = tuple(
+            Member(worker=n, incarnation=self.incarnation, node=n, pid=1, address="h:1")
+            for n in nodes
+        )
         status = "running" if nodes else "paused"
         if nodes:
             self.attempt = self.generation
-        self.at(time, WorldChanged(self.generation, self.run, status, members, mode=self.mode, **fields))
+        self.at(
+            time, WorldChanged(self.generation, self.run, status, members, mode=self.mode, **fields)
+        )
 
     def start(self, time: float, **milestones: tuple[float, int]) -> None:
         self.fork(time)
@@ -84,24 +95,48 @@ class Job:
             repeated = milestones.get("repeated_steps", (0, step))[1] - step
             self.at(at, MilestoneReached(self.run, self.generation, name, step, repeated))
 
-    def exit(self, time: float, node: str, step: int = -1, idle: float | None = None, **fields: Any) -> None:
+    def exit(
+        self, time: float, node: str, step: int = -1, idle: float | None = None, **fields: Any
+    ) -> None:
         saving = fields.pop("saving_before", 0), fields.pop("saving_after", 0)
-        self.at(time, LastStepReported(self.run, self.attempt, None if step < 0 else step, idle, *saving))
-        self.at(time, WorkerExited(node, self.incarnation, node, 1, last_step=step, idle_seconds=idle, **fields))
+        self.at(
+            time,
+            LastStepReported(self.run, self.attempt, None if step < 0 else step, idle, *saving),
+        )
+        self.at(
+            time,
+            WorkerExited(
+                node, self.incarnation, node, 1, last_step=step, idle_seconds=idle, **fields
+            ),
+        )
 
     def fail(self, time: float, node: str, **fields: Any) -> None:
-        self.at(time, WorkerFailed(node, self.incarnation, f"{node} failed", "", rank="ab".index(node), **fields))
-
-    def commit(self, time: float, first: int, last: int, generation: int, *, timed: int, age: float = 0.0) -> None:
         self.at(
-            time, StepsCommitted(self.run, first, last, generation, (), 2, times={0: timed}, seconds=timed, age=age)
+            time,
+            WorkerFailed(
+                node, self.incarnation, f"{node} failed", "", rank="ab".index(node), **fields
+            ),
+        )
+
+    def commit(
+        self, time: float, first: int, last: int, generation: int, *, timed: int, age: float = 0.0
+    ) -> None:
+        self.at(
+            time,
+            StepsCommitted(
+                self.run, first, last, generation, (), 2, times={0: timed}, seconds=timed, age=age
+            ),
         )
 
     def report(self, now: float | None = None) -> dict[str, Any]:
         report = summarize(self.timeline, self.status, None if now is None else 1000 + now)
-        assert sum(phase["seconds"] or 0 for phase in report["phases"]) == pytest.approx(report["wall_seconds"])
+        assert sum(phase["seconds"] or 0 for phase in report["phases"]) == pytest.approx(
+            report["wall_seconds"]
+        )
         # A launcher receives only some of the events, but must print the same goodput.
-        printed = summarize(self.launcher_timeline, self.launcher_status, None if now is None else 1000 + now)
+        printed = summarize(
+            self.launcher_timeline, self.launcher_status, None if now is None else 1000 + now
+        )
         assert printed["goodput"] == pytest.approx(report["goodput"])
         return report
 
@@ -114,7 +149,10 @@ def seconds(of: dict[str, Any]) -> dict[str, float]:
 
 
 def training_job() -> Job:
-    """Return a job whose first step ends at 20 s. Its steps take 1 s, so step `n` ends at `19 + n` s."""
+    """Return a job whose first step ends at 20 s.
+
+    Its steps take 1 s, so step `n` ends at `19 + n` s.
+    """
     job = Job()
     job.start(2, setup=(10, 0), restore=(10, 0), first_step=(20, 1))
     return job
@@ -125,7 +163,9 @@ def test_failure_is_divided_into_its_phases_and_compilation_counts_as_setup() ->
     job.exit(125, "b", 100, 1, code=-9, saving_before=5)
     job.exit(128, "a", 100, 4, expected=True, saving_before=5)
     job.fail(128, "b")
-    job.start(130, setup=(135, 0), restore=(137, 90), first_step=(148, 91), repeated_steps=(157, 100))
+    job.start(
+        130, setup=(135, 0), restore=(137, 90), first_step=(148, 91), repeated_steps=(157, 100)
+    )
     job.at(157, ResumeChecked("first", job.generation, 90, "verified", ""))
     job.exit(260, "a", 200, 3, expected=True, saving_after=2)
     job.exit(260, "b", 200, 3, expected=True, saving_after=2)
@@ -141,8 +181,19 @@ def test_failure_is_divided_into_its_phases_and_compilation_counts_as_setup() ->
         "repeated_steps": 10,
     }
     assert seconds(incident) == expected
-    assert [incident[key] for key in ("kind", "node", "repeated_steps", "resume")] == ["failure", "b", 10, "verified"]
-    assert seconds(report) == expected | {"training": 200, "startup": 2, "setup": 32, "stopping": 4, "saving": 7}
+    assert [incident[key] for key in ("kind", "node", "repeated_steps", "resume")] == [
+        "failure",
+        "b",
+        10,
+        "verified",
+    ]
+    assert seconds(report) == expected | {
+        "training": 200,
+        "startup": 2,
+        "setup": 32,
+        "stopping": 4,
+        "saving": 7,
+    }
     assert report["goodput"] == pytest.approx(200 / 260)
     assert report["nodes"] == [{"node": "b", "failures": 1, "seconds": 33}]
     (trace,) = traces_of(job.timeline, range(count_ended(job.timeline)))
@@ -162,18 +213,29 @@ def test_hang_and_lost_node_start_at_the_last_step_and_lead_to_advice() -> None:
     job.fail(440, "b")
     report = job.report(now=1000)
     hang, lost = report["incidents"]
-    assert (hang["kind"], seconds(hang), hang["ongoing"]) == ("hang", {"detection": 300, "stopping": 1}, False)
+    assert (hang["kind"], seconds(hang), hang["ongoing"]) == (
+        "hang",
+        {"detection": 300, "stopping": 1},
+        False,
+    )
     assert (lost["kind"], seconds(lost), lost["ongoing"]) == (
         "node lost",
         {"detection": 10, "waiting_for_nodes": 560},
         True,
     )
-    assert ["spare node" in report["advice"][0], "--stuck-after" in report["advice"][1]] == [True, True]
+    assert ["spare node" in report["advice"][0], "--stuck-after" in report["advice"][1]] == [
+        True,
+        True,
+    ]
 
 
 def test_spare_is_not_suggested_for_a_requeued_job_with_one_node() -> None:
     report = training_job().report(now=1000)
-    requeue = {"kind": "preemption", "resume": None, "phases": [{"phase": "waiting_for_nodes", "seconds": 500}]}
+    requeue = {
+        "kind": "preemption",
+        "resume": None,
+        "phases": [{"phase": "waiting_for_nodes", "seconds": 500}],
+    }
     assert "spare node" in " ".join(advise(report, [requeue], node_count=2))
     assert "spare node" not in " ".join(advise(report, [requeue], node_count=1))
 
@@ -201,7 +263,9 @@ def test_job_that_was_killed_as_a_whole_loses_the_time_since_its_checkpoint() ->
     job.start(5002, setup=(5002, 0), restore=(5003, 50), first_step=(5004, 51))
     report = job.report(now=5013)
     assert report["runs"] == ["first", "second"]
-    assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [("preemption", None)]
+    assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [
+        ("preemption", None)
+    ]
     assert report["seconds_without_nodes"] == 4910
     assert seconds(report)["training"] == 69
 
@@ -218,13 +282,29 @@ def test_ring_mode_measures_the_gap_between_steps_even_if_their_records_are_late
     job.fork(1)
     job.world(10, "ab", added=("a", "b"))
     job.commit(20, 0, 9, 1, timed=9)
-    job.world(26, "a", removed=("b",), reason="b died", evidence=(Evidence(about="b", source="exit", observer="b"),))
+    job.world(
+        26,
+        "a",
+        removed=("b",),
+        reason="b died",
+        evidence=(Evidence(about="b", source="exit", observer="b"),),
+    )
     job.commit(27, 10, 11, 1, timed=2, age=5)
     job.commit(30, 12, 14, 2, timed=2)
     report = job.report(now=30)
     (incident,) = report["incidents"]
-    assert (incident["kind"], incident["node"], seconds(incident)) == ("failure", "b", {"detection": 4, "restoring": 1})
-    assert seconds(report) == {"training": 15, "startup": 1, "detection": 4, "setup": 9, "restoring": 1}
+    assert (incident["kind"], incident["node"], seconds(incident)) == (
+        "failure",
+        "b",
+        {"detection": 4, "restoring": 1},
+    )
+    assert seconds(report) == {
+        "training": 15,
+        "startup": 1,
+        "detection": 4,
+        "setup": 9,
+        "restoring": 1,
+    }
 
 
 def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_killed() -> None:
@@ -232,7 +312,13 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
     job.fork(0)
     job.world(0, "ab", added=("a", "b"))
     job.commit(100, 0, 99, 1, timed=99)
-    job.at(500, *(AgentLeft(node=node, arrival=1, swept=True, reason="its launcher has exited") for node in "ab"))
+    job.at(
+        500,
+        *(
+            AgentLeft(node=node, arrival=1, swept=True, reason="its launcher has exited")
+            for node in "ab"
+        ),
+    )
     job.at(501, *(AgentJoined(node=node, run="first", host=node, pid=1, nproc=1) for node in "ab"))
     job.fork(502)
     job.world(510, "ab")
@@ -247,7 +333,9 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
 def test_report_says_that_it_is_incomplete_in_a_new_event_log() -> None:
     job = Job()
     assert not summarize(job.timeline, job.status)["has_lost_events"]
-    spec = JobSubmitted(run="r", script="train.py", continuation=Continuation(generation_base=1_000_000))
+    spec = JobSubmitted(
+        run="r", script="train.py", continuation=Continuation(generation_base=1_000_000)
+    )
     status = Status("j", run="r", spec=spec)
     report = summarize(reducer.apply_event(Timeline(), spec, status, 1000), status)
     assert report["has_lost_events"]
@@ -261,14 +349,23 @@ def test_rollback_is_one_incident_with_the_result_of_its_replay() -> None:
     job.world(119, "", planned=True)
     job.exit(120, "b", 100, 1, code=-9, expected=True)
     job.exit(120, "a", 100, 1, code=1)
-    job.start(121, setup=(122, 0), restore=(123, 90), first_step=(124, 91), repeated_steps=(133, 100))
+    job.start(
+        121, setup=(122, 0), restore=(123, 90), first_step=(124, 91), repeated_steps=(133, 100)
+    )
     job.at(133, NumericalFaultReported("first", job.generation, "transient", fault))
     (incident,) = job.report(now=200)["incidents"]
-    assert [incident[key] for key in ("kind", "node", "repeated_steps", "seconds")] == ["rollback", "b", 10, 14]
+    assert [incident[key] for key in ("kind", "node", "repeated_steps", "seconds")] == [
+        "rollback",
+        "b",
+        10,
+        14,
+    ]
     assert "transient" in incident["cause"]
 
 
-@pytest.mark.parametrize(("outcome", "earlier"), [(None, []), ("failed", ["failure"]), ("completed", [])])
+@pytest.mark.parametrize(
+    ("outcome", "earlier"), [(None, []), ("failed", ["failure"]), ("completed", [])]
+)
 def test_rollback_by_an_operator_is_an_incident(outcome: str | None, earlier: list[str]) -> None:
     job = training_job()
     if outcome is None:
@@ -279,7 +376,12 @@ def test_rollback_by_an_operator_is_an_incident(outcome: str | None, earlier: li
         job.at(120, JobFinished("first", outcome))
         job.submit(125, "second", first_run="first")
     job.start(130, setup=(131, 0))
-    job.at(132, HistoryChanged(job.run, job.generation, HistoryRequest("id", rollback_to=40), StepRanges(), 100))
+    job.at(
+        132,
+        HistoryChanged(
+            job.run, job.generation, HistoryRequest("id", rollback_to=40), StepRanges(), 100
+        ),
+    )
     job.at(133, MilestoneReached(job.run, job.generation, "restore", 40))
     job.at(134, MilestoneReached(job.run, job.generation, "first_step", 41))
     incidents = job.report(now=200)["incidents"]
@@ -296,7 +398,12 @@ def test_abandoned_steps_are_subtracted_once_from_the_training_time(second_targe
         for node in "ab":
             job.exit(time, node, 100, 0, expected=True)
         job.start(time, setup=(time, 0))
-        job.at(time, HistoryChanged(job.run, job.generation, HistoryRequest("id", rollback_to=step), StepRanges(), 100))
+        job.at(
+            time,
+            HistoryChanged(
+                job.run, job.generation, HistoryRequest("id", rollback_to=step), StepRanges(), 100
+            ),
+        )
         job.at(time, MilestoneReached(job.run, job.generation, "restore", step))
         job.at(time + 1, MilestoneReached(job.run, job.generation, "first_step", step + 1))
     assert seconds(job.report(now=189))["training"] == second_target + 10
@@ -307,4 +414,7 @@ def test_summary_explains_an_upper_bound() -> None:
     job.start(1)
     job.exit(9, "a", expected=True)
     job.at(10, JobFinished("first", "stopped"))
-    assert "no loop of reknit.State has reported its steps" in goodput_line(job.timeline, job.status)[0][0]
+    assert (
+        "no loop of reknit.State has reported its steps"
+        in goodput_line(job.timeline, job.status)[0][0]
+    )

@@ -1,4 +1,6 @@
-"""Table-driven tests for whether a launcher starts a run, joins one or exits, in each state of the run."""
+"""Table-driven tests for whether a launcher starts a run, joins one or exits, in each state of the
+run.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ class Stored:
 
 
 def spec(run: str = "r1", **more: object) -> JobSubmitted:
-    return msgspec.structs.replace(JobSubmitted(run=run, script="/a/train.py", secret_check="s"), **more)
+    return msgspec.structs.replace(
+        JobSubmitted(run=run, script="/a/train.py", secret_check="s"), **more
+    )
 
 
 def joined(node: str, identity: str = "") -> AgentJoined:
@@ -82,7 +86,9 @@ def test_phases() -> None:
         "failed": (*STARTED, finished("failed")),
         "stopped": (*STARTED, finished("stopped")),
     }
-    assert {phase: run_state_of(log(*events)).phase for phase, events in logs.items()} == {p: p for p in logs}
+    assert {phase: run_state_of(log(*events)).phase for phase, events in logs.items()} == {
+        p: p for p in logs
+    }
     assert run_state_of(log(*KILLED)).phase == "interrupted"
 
 
@@ -91,17 +97,27 @@ def test_phases() -> None:
     [
         ((), {}, StartDecision(spec("r9"), 0)),
         ((), {"mine": FRESH}, StartDecision(FRESH, 0)),
-        # A node joins a running job even with `--resume never`, because all nodes have the same command.
+        # A node joins a running job even with `--resume never`, because all nodes have the same
+        # command.
         (STARTED, {"alive": "a"}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
-        (STARTED, {"alive": "a", "mine": FRESH}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
-        (STARTED, {"alive": "a", "mine": RESUMES}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
+        (
+            STARTED,
+            {"alive": "a", "mine": FRESH},
+            JoinDecision(spec(max_nodes=4), "n", interrupted=False),
+        ),
+        (
+            STARTED,
+            {"alive": "a", "mine": RESUMES},
+            JoinDecision(spec(max_nodes=4), "n", interrupted=False),
+        ),
         # A node joins an interrupted run, regardless of how it was interrupted.
         (INTERRUPTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
         (KILLED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
         (STARTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
         (INTERRUPTED, {"mine": FRESH}, StartDecision(FRESH, 1, gives_up="r1")),
         (INTERRUPTED, {"mine": RESUMES}, StartDecision(RESUMES, 1, gives_up="r1")),
-        # After completion, a node that saw the run finish starts a new run, and a node that missed the end exits.
+        # After completion, a node that saw the run finish starts a new run, and a node that missed
+        # the end exits.
         (DONE, {"node": "a"}, StartDecision(spec("r9"), 1)),
         (DONE, {"node": "x"}, StartDecision(spec("r9"), 1)),
         (ONE_LOST, {"node": "b"}, ExitDecision(finished("completed"))),
@@ -109,29 +125,50 @@ def test_phases() -> None:
         (ONE_LOST, {"node": "a"}, StartDecision(spec("r9"), 1)),
         (ONE_LOST, {"node": "b", "mine": FRESH}, StartDecision(FRESH, 1)),
         (ONE_LOST, {"node": "b", "mine": RESUMES}, StartDecision(RESUMES, 1)),
-        (ONE_LOST, {"node": "b", "mine": spec("r9", args=("2",))}, StartDecision(spec("r9", args=("2",)), 1)),
+        (
+            ONE_LOST,
+            {"node": "b", "mine": spec("r9", args=("2",))},
+            StartDecision(spec("r9", args=("2",)), 1),
+        ),
         (ONE_DRAINED, {"node": "b"}, ExitDecision(finished("completed"))),
         # With a scheduler-assigned run ID, every node that starts after the end of that run exits.
         (WITH_RUN_ID, {"node": "a", "identity": "uid-1"}, ExitDecision(finished("completed"))),
         (WITH_RUN_ID, {"node": "x", "identity": "uid-1"}, ExitDecision(finished("completed"))),
         (WITH_RUN_ID, {"node": "a", "identity": "uid-2"}, StartDecision(spec("r9"), 1)),
-        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": RESUMES}, ExitDecision(finished("completed"))),
+        (
+            WITH_RUN_ID,
+            {"node": "a", "identity": "uid-1", "mine": RESUMES},
+            ExitDecision(finished("completed")),
+        ),
         (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": FRESH}, StartDecision(FRESH, 1)),
-        # A node that was started for a specific run never starts another, regardless of the outcome.
+        # A node that was started for a specific run never starts another, regardless of the
+        # outcome.
         (DONE, {"identity": "r1"}, ExitDecision(finished("completed"))),
         ((*STARTED, finished("stopped")), {"identity": "r1"}, ExitDecision(finished("stopped"))),
-        (STARTED, {"identity": "r1", "alive": "a"}, JoinDecision(spec(max_nodes=4), "n", interrupted=False)),
-        # After a failure or a stop, every command starts a new run. The module `resume` decides where it starts.
+        (
+            STARTED,
+            {"identity": "r1", "alive": "a"},
+            JoinDecision(spec(max_nodes=4), "n", interrupted=False),
+        ),
+        # After a failure or a stop, every command starts a new run. The module `resume` decides
+        # where it starts.
         ((*STARTED, finished("failed")), {}, StartDecision(spec("r9"), 1)),
         ((*STARTED, finished("stopped")), {}, StartDecision(spec("r9"), 1)),
         ((*STARTED, finished("failed")), {"mine": FRESH}, StartDecision(FRESH, 1)),
-        ((*STARTED, finished("failed")), {"mine": spec("r9", args=("2",))}, StartDecision(spec("r9", args=("2",)), 1)),
+        (
+            (*STARTED, finished("failed")),
+            {"mine": spec("r9", args=("2",))},
+            StartDecision(spec("r9", args=("2",)), 1),
+        ),
     ],
 )
 def test_join_decision(
     events: tuple[Event, ...], given: dict, found: StartDecision | JoinDecision | ExitDecision
 ) -> None:
-    wide = [msgspec.structs.replace(e, max_nodes=4) if isinstance(e, JobSubmitted) else e for e in events]
+    wide = [
+        msgspec.structs.replace(e, max_nodes=4) if isinstance(e, JobSubmitted) else e
+        for e in events
+    ]
     assert decision(*wide, **given) == found
 
 
@@ -139,8 +176,12 @@ def test_join_decision(
     ("scaled", "nproc", "identity", "expected_scale"),
     [(0, 3, "", 0), (4, 3, "", 3), (4, 4, "", 0), (0, 2, "", 2), (4, 3, "uid-1", 0)],
 )
-def test_latest_requested_worker_count_applies(scaled: int, nproc: int, identity: str, expected_scale: int) -> None:
-    """Rerunning the command by hand is a new scaling request, but a restart by the scheduler is not."""
+def test_latest_requested_worker_count_applies(
+    scaled: int, nproc: int, identity: str, expected_scale: int
+) -> None:
+    """Rerunning the command by hand is a new scaling request, but a restart by the scheduler is
+    not.
+    """
     scale_events = (JobScaled(workers=scaled),) if scaled else ()
     run = (spec(nproc_per_node=3), joined("a", "uid-1"), *scale_events, left("a"))
     found = decision(*run, mine=spec("r9", nproc_per_node=nproc), identity=identity)
@@ -149,16 +190,24 @@ def test_latest_requested_worker_count_applies(scaled: int, nproc: int, identity
 
 
 def test_resume_never_applies_once_per_run_id() -> None:
-    """`--resume never` in a pod's manifest applies to the first start, and not again after each interruption."""
+    """`--resume never` in a pod's manifest applies to the first start, and not again after each
+    interruption.
+    """
     run = (spec(fresh=True), joined("a", "uid-1"), left("a"))
     assert isinstance(decision(*run, mine=FRESH, identity="uid-1"), JoinDecision)
     assert isinstance(decision(*run, mine=FRESH, identity="uid-2"), StartDecision)
-    assert isinstance(decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), ExitDecision)
-    assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(FRESH, 1, obeyed=True)
+    assert isinstance(
+        decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), ExitDecision
+    )
+    assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(
+        FRESH, 1, obeyed=True
+    )
 
 
 def test_interrupted_run_with_different_command_gives_hint() -> None:
-    with pytest.raises(UsageError, match="has an interrupted run with a different script argument 1") as raised:
+    with pytest.raises(
+        UsageError, match="has an interrupted run with a different script argument 1"
+    ) as raised:
         decision(*INTERRUPTED, mine=spec("r9", args=("2",)))
     assert "--resume latest" in raised.value.hint
     assert "--resume never" in raised.value.hint
@@ -179,7 +228,9 @@ def test_submission_during_open_run_is_ignored() -> None:
 
 
 def test_nodes_exclude_those_that_left() -> None:
-    assert run_state_of(log(spec(), joined("a"), joined("b"), left("a"), joined("b"))).nodes == ("b",)
+    assert run_state_of(log(spec(), joined("a"), joined("b"), left("a"), joined("b"))).nodes == (
+        "b",
+    )
     late = (spec(), joined("a"), joined("a"), left("a", joined=2), left("a", arrival=2))
     assert run_state_of(log(*late)).nodes == ("a",), "the leave events refer to the previous agent"
 
@@ -255,7 +306,12 @@ def test_first_difference_is_reported(change: dict[str, object], expected: str) 
         ("", {}, False, ""),
         ("uid", {"SLURM_JOB_ID": "7"}, True, "uid"),
         ("", {"SLURM_JOB_ID": "7"}, False, "slurm-7"),
-        ("", {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "2", "SLURM_RESTART_COUNT": "1"}, False, "slurm-7.2"),
+        (
+            "",
+            {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "2", "SLURM_RESTART_COUNT": "1"},
+            False,
+            "slurm-7.2",
+        ),
         ("", {"SLURM_JOB_ID": "7"}, True, ""),
         ("", {"TORCHELASTIC_RUN_ID": "none"}, False, ""),
         ("", {"TORCHELASTIC_RUN_ID": "x"}, False, "torchelastic-x"),

@@ -1,4 +1,6 @@
-"""Tests for how a submission judges the leases of the previous term, and for the exit codes of launchers."""
+"""Tests for how a submission judges the leases of the previous term, and for the exit codes of
+launchers.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ def lease(renewals: int, state: LeaseState = "running") -> dict[str, Lease]:
         ("stopping", "ours", False, "wait"),
     ],
 )
-def test_renewed_lease_is_never_free(state: LeaseState, broker: str, awaits_survivors: bool, verdict: str) -> None:
+def test_renewed_lease_is_never_free(
+    state: LeaseState, broker: str, awaits_survivors: bool, verdict: str
+) -> None:
     watch = LeaseWatch()
     for second in range(100):
         watch = watch.after(lease(second, state), second)
@@ -43,7 +47,10 @@ def test_lease_expires_only_while_the_storage_responds() -> None:
     for second in (*range(25), *range(1000, 1000 + int(EXPIRY_SECONDS))):
         watch = watch.after(lease(1), second)
         assert watch.verdict("ours", awaits_survivors=True) == "wait"
-    assert watch.after(lease(1), 1000 + EXPIRY_SECONDS).verdict("ours", awaits_survivors=True) == "free"
+    assert (
+        watch.after(lease(1), 1000 + EXPIRY_SECONDS).verdict("ours", awaits_survivors=True)
+        == "free"
+    )
 
 
 @pytest.mark.parametrize(

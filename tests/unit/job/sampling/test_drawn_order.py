@@ -1,4 +1,6 @@
-"""Tests that splitting a sampler's order into micro-batches preserves the samples and the number of steps."""
+"""Tests that splitting a sampler's order into micro-batches preserves the samples and the number of
+steps.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,16 @@ def test_cut_preserves_order_and_avoids_single_sample_batches(samples: int, size
 
 @given(st.integers(0, 60), st.integers(1, 9))
 def test_drop_last_leaves_full_batches(samples: int, size: int) -> None:
-    assert flat(split_batches(list(range(samples)), size, drop_last=True)) == list(range(samples - samples % size))
+    assert flat(split_batches(list(range(samples)), size, drop_last=True)) == list(
+        range(samples - samples % size)
+    )
 
 
 @given(st.integers(1, 80), st.integers(1, 6), st.integers(1, 7))
 @example(37, 4, 8)
-def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: int, size: int) -> None:
+def test_steps_match_distributed_sampler_without_padding(
+    samples: int, ranks: int, size: int
+) -> None:
     each = -(-samples // ranks)
     padding = each * ranks - samples
     order = list(range(samples))
@@ -42,7 +48,11 @@ def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: in
     schedule = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
     steps = [flat(batches[slice(*schedule.span(step))]) for step in range(schedule.steps)]
     torchrun = [
-        {padded[i * ranks + rank] for rank in range(ranks) for i in range(begin, min(begin + size, each))}
+        {
+            padded[i * ranks + rank]
+            for rank in range(ranks)
+            for i in range(begin, min(begin + size, each))
+        }
         for begin in range(0, each, size)
     ]
     assert len(steps) == len(torchrun)
@@ -52,14 +62,24 @@ def test_steps_match_distributed_sampler_without_padding(samples: int, ranks: in
 
 
 def test_each_slot_corresponds_to_one_rank() -> None:
-    assert split_by_rank(list(range(12)), 3, 2) == [[0, 3], [1, 4], [2, 5], [6, 9], [7, 10], [8, 11]]
+    assert split_by_rank(list(range(12)), 3, 2) == [
+        [0, 3],
+        [1, 4],
+        [2, 5],
+        [6, 9],
+        [7, 10],
+        [8, 11],
+    ]
 
 
 def test_per_rank_batches_are_interleaved() -> None:
     assert interleave([[[1], [2]], [[3]], [[4], [5]]]) == [[1], [3], [4], [2], [5]]
 
 
-@given(st.lists(st.lists(st.integers(0, 99), min_size=1, max_size=5), min_size=1, max_size=12), st.integers(1, 14))
+@given(
+    st.lists(st.lists(st.integers(0, 99), min_size=1, max_size=5), min_size=1, max_size=12),
+    st.integers(1, 14),
+)
 def test_fit_rebatches_epoch_to_given_batch_count(batches: list[list[int]], count: int) -> None:
     if sum(map(len, batches)) < count:
         with pytest.raises(ValueError, match="cannot split"):
@@ -90,7 +110,11 @@ def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> 
 
 def test_sequential_order_with_drop_last() -> None:
     schedule = SampleSchedule(11, 3, 2, 1, 0, order="in order", left_out=2)
-    slots = [schedule.slot_samples(step, slot).tolist() for step in range(schedule.steps) for slot in range(2)]
+    slots = [
+        schedule.slot_samples(step, slot).tolist()
+        for step in range(schedule.steps)
+        for slot in range(2)
+    ]
     assert slots == [[0, 1, 2], [3, 4, 5], [6, 7, 8], []]
     with pytest.raises(UsageError, match="drop_last drops all samples"):
         SampleSchedule(2, 3, 2, 1, 0, left_out=2)

@@ -1,4 +1,6 @@
-"""Tests that streaming datasets use each sample once per epoch for stream partitions of any length."""
+"""Tests that streaming datasets use each sample once per epoch for stream partitions of any
+length.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,9 @@ from hypothesis import strategies as st
 from reknit.job.sampling.stream_position import LaneNote, Position, StreamLayout, count
 
 
-def run(lengths: list[int], cut: StreamLayout, epochs: int) -> tuple[list[list[tuple[int, int]]], list[int]]:
+def run(
+    lengths: list[int], cut: StreamLayout, epochs: int
+) -> tuple[list[list[tuple[int, int]]], list[int]]:
     """Simulate workers that read ahead in the stream partitions.
 
     Returns:
@@ -19,7 +23,11 @@ def run(lengths: list[int], cut: StreamLayout, epochs: int) -> tuple[list[list[t
         step = len(steps)
         into, samples, notes = step - position.first, [], []
         for slot in range(cut.slots):
-            lane, begin, following = cut.lane(slot), cut.begin(into, slot), cut.begin(into + 1, slot)
+            lane, begin, following = (
+                cut.lane(slot),
+                cut.begin(into, slot),
+                cut.begin(into + 1, slot),
+            )
             read = following + max(2, cut.size if cut.drop_last else 0)
             length = lengths[lane] if lengths[lane] < read else None
             first, end = cut.samples(begin, length)
@@ -43,7 +51,9 @@ def run(lengths: list[int], cut: StreamLayout, epochs: int) -> tuple[list[list[t
 )
 @example([1, 1], 2, False, 1)
 @example([5, 0, 9], 4, False, 2)
-def test_each_sample_is_used_once_per_epoch(lengths: list[int], size: int, drop: bool, epochs: int) -> None:
+def test_each_sample_is_used_once_per_epoch(
+    lengths: list[int], size: int, drop: bool, epochs: int
+) -> None:
     cut = StreamLayout(len(lengths), size, len(lengths), drop_last=drop)
     steps, ends = run(lengths, cut, epochs)
     left = [length - length % size if drop else length for length in lengths]
@@ -52,12 +62,16 @@ def test_each_sample_is_used_once_per_epoch(lengths: list[int], size: int, drop:
     assert len(ends) == epochs
     for end in ends:
         assert sorted(sample for step in steps[begin : end + 1] for sample in step) == everything
-        assert all(steps[begin + 1 : end + 1]), "only an epoch without samples may have an empty step"
+        assert all(steps[begin + 1 : end + 1]), (
+            "only an epoch without samples may have an empty step"
+        )
         begin = end + 1
 
 
 @given(st.integers(1, 60), st.integers(1, 5), st.integers(1, 6), st.booleans())
-def test_single_partition_is_shared_by_all_slots(length: int, slots: int, size: int, drop: bool) -> None:
+def test_single_partition_is_shared_by_all_slots(
+    length: int, slots: int, size: int, drop: bool
+) -> None:
     steps, ends = run([length], StreamLayout(slots, size, 1, drop_last=drop), 1)
     taken = [place for step in steps for _, place in step]
     assert taken == list(range(length - length % size if drop else length))
@@ -69,4 +83,6 @@ def test_partition_states_are_saved_in_turn_and_reset_each_epoch() -> None:
     assert [place for place in range(4, 200) if cut.marked(1, place)] == [60, 124, 188]
     position = Position().after(15, [(1, LaneNote(4, state=b"s"))], cut)
     assert position.states == {1: (15, b"s")}
-    assert position.after(16, [(0, LaneNote(4, ended=True)), (1, LaneNote(1, ended=True))], cut) == Position(1, 17)
+    assert position.after(
+        16, [(0, LaneNote(4, ended=True)), (1, LaneNote(1, ended=True))], cut
+    ) == Position(1, 17)

@@ -1,4 +1,6 @@
-"""Tests that slots are split among workers into contiguous ranges in proportion to their weights."""
+"""Tests that slots are split among workers into contiguous ranges in proportion to their
+weights.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +18,18 @@ workers = st.integers(1, 20).map(lambda n: [f"w{k}" for k in range(n)])
 @st.composite
 def weighted(draw: st.DrawFn) -> tuple[int, list[str], list[float]]:
     names = draw(workers)
-    weights = draw(st.lists(st.just(0.0) | st.floats(1e-3, 1e3), min_size=len(names), max_size=len(names)).filter(any))
+    weights = draw(
+        st.lists(
+            st.just(0.0) | st.floats(1e-3, 1e3), min_size=len(names), max_size=len(names)
+        ).filter(any)
+    )
     return draw(st.integers(0, 200)), names, weights
 
 
 @given(weighted())
-def test_ranges_are_contiguous_ordered_and_complete(case: tuple[int, list[str], list[float]]) -> None:
+def test_ranges_are_contiguous_ordered_and_complete(
+    case: tuple[int, list[str], list[float]],
+) -> None:
     slots, names, weights = case
     ranges = split(slots, names, weights)
     assert [r.worker for r in ranges] == names
@@ -31,7 +39,9 @@ def test_ranges_are_contiguous_ordered_and_complete(case: tuple[int, list[str], 
 
 @given(weighted())
 def test_sizes_are_proportional_to_weights(case: tuple[int, list[str], list[float]]) -> None:
-    """Each size is within one slot of the exact share, apart from slots given up so that every worker gets one."""
+    """Each size is within one slot of the exact share, apart from slots given up so that every
+    worker gets one.
+    """
     slots, names, weights = case
     ranges = split(slots, names, weights)
     shares = [slots * weight / sum(weights) for weight in weights]
@@ -55,7 +65,9 @@ def test_unweighted_split_is_even_with_remainder_first(slots: int, names: list[s
 
 
 @given(weighted(), st.floats(1e-3, 1e3))
-def test_split_is_invariant_to_weight_scaling(case: tuple[int, list[str], list[float]], factor: float) -> None:
+def test_split_is_invariant_to_weight_scaling(
+    case: tuple[int, list[str], list[float]], factor: float
+) -> None:
     slots, names, weights = case
     # Scaling by a power of two is exact in floating point.
     powers = [2.0 ** round(w).bit_length() if w else 0.0 for w in weights]
@@ -68,7 +80,11 @@ def test_split_examples() -> None:
     assert [(r.first, r.end) for r in split(2, ["a", "b", "c"])] == [(0, 1), (1, 2), (2, 2)]
     assert [(r.first, r.end) for r in split(8, ["a", "b"], [3.0, 1.0])] == [(0, 6), (6, 8)]
     assert [(r.first, r.end) for r in split(8, ["a", "b"], [1000.0, 1.0])] == [(0, 7), (7, 8)]
-    assert [(r.first, r.end) for r in split(4, ["a", "b", "c"], [1.0, 0.0, 1.0])] == [(0, 2), (2, 2), (2, 4)]
+    assert [(r.first, r.end) for r in split(4, ["a", "b", "c"], [1.0, 0.0, 1.0])] == [
+        (0, 2),
+        (2, 2),
+        (2, 4),
+    ]
 
 
 @pytest.mark.parametrize("weights", [[], [1.0], [0.0, 0.0], [1.0, -1.0], [1.0, 1.0, 1.0]])

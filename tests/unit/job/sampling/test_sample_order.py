@@ -1,4 +1,6 @@
-"""Tests for the sample schedule: each sample is used once per epoch, regardless of which worker computes it."""
+"""Tests for the sample schedule: each sample is used once per epoch, regardless of which worker
+computes it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ def test_every_epoch_has_every_sample_once(schedule: SampleSchedule) -> None:
     for epoch in range(schedule.epochs):
         steps = [s for s in range(schedule.steps) if schedule.epoch_of(s) == epoch]
         assert len(steps) == schedule.steps_per_epoch
-        ids = np.concatenate([schedule.slot_samples(s, slot) for s in steps for slot in range(schedule.slots)])
+        ids = np.concatenate(
+            [schedule.slot_samples(s, slot) for s in steps for slot in range(schedule.slots)]
+        )
         assert np.array_equal(np.sort(ids), np.arange(schedule.samples))
 
 
@@ -66,7 +70,10 @@ def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: SampleSc
         assert sizes[: len(used)] == used  # Empty slots come last.
         assert max(used) - min(used) <= 1
         assert len(used) == schedule.used(step)
-        assert len(used) in (-(-(end - first) // schedule.micro_batch), (end - first) // schedule.micro_batch)
+        assert len(used) in (
+            -(-(end - first) // schedule.micro_batch),
+            (end - first) // schedule.micro_batch,
+        )
 
 
 @given(schedules)
@@ -74,7 +81,9 @@ def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: SampleSc
 @example(SampleSchedule(samples=9, micro_batch=2, slots=4, epochs=1, seed=0))
 @example(SampleSchedule(samples=3, micro_batch=2, slots=2, epochs=1, seed=0))
 def test_no_micro_batch_has_single_sample(schedule: SampleSchedule) -> None:
-    """Batch normalization raises an error on a batch of one sample, which would fail the run after one epoch."""
+    """Batch normalization raises an error on a batch of one sample, which would fail the run after
+    one epoch.
+    """
     if schedule.micro_batch == 1 or schedule.samples == 1 or schedule.batch == 2:
         return  # Single-sample micro-batches were requested or cannot be avoided.
     for step in range(schedule.steps_per_epoch):
@@ -83,8 +92,12 @@ def test_no_micro_batch_has_single_sample(schedule: SampleSchedule) -> None:
 
 
 @given(schedules, st.data())
-def test_slot_samples_depend_only_on_schedule_parameters(schedule: SampleSchedule, data: st.DataObject) -> None:
-    """A worker that joins or takes over a slot builds its own schedule and must get the same samples."""
+def test_slot_samples_depend_only_on_schedule_parameters(
+    schedule: SampleSchedule, data: st.DataObject
+) -> None:
+    """A worker that joins or takes over a slot builds its own schedule and must get the same
+    samples.
+    """
     step = data.draw(st.integers(0, schedule.steps - 1))
     slot = data.draw(st.integers(0, schedule.slots - 1))
     again = SampleSchedule(
@@ -98,7 +111,9 @@ def test_slot_samples_depend_only_on_schedule_parameters(schedule: SampleSchedul
 
 
 def test_epochs_and_seeds_differ_and_the_order_is_pinned() -> None:
-    """The order is compared with fixed values, because changing it would break resuming from existing checkpoints."""
+    """The order is compared with fixed values, because changing it would break resuming from
+    existing checkpoints.
+    """
     schedule = SampleSchedule(samples=1000, micro_batch=4, slots=2, epochs=2, seed=0)
     orders = {
         (seed, epoch): permute(np.arange(1000, dtype=np.uint64), 1000, seed, epoch).tolist()
@@ -150,10 +165,17 @@ def test_non_positive_parameter_is_rejected(field: str, value: int) -> None:
 
 
 @given(schedules, st.data())
-def test_position_maps_to_different_batch_size_or_is_rejected(schedule: SampleSchedule, data: st.DataObject) -> None:
-    """The mapped step has consumed the same set of samples, so each sample is still used once per epoch."""
+def test_position_maps_to_different_batch_size_or_is_rejected(
+    schedule: SampleSchedule, data: st.DataObject
+) -> None:
+    """The mapped step has consumed the same set of samples, so each sample is still used once per
+    epoch.
+    """
     other = dataclasses.replace(
-        schedule, micro_batch=data.draw(st.integers(1, 17)), slots=data.draw(st.integers(1, 9)), epochs=9
+        schedule,
+        micro_batch=data.draw(st.integers(1, 17)),
+        slots=data.draw(st.integers(1, 9)),
+        epochs=9,
     )
     step = data.draw(st.integers(0, schedule.steps))
     epoch, steps = divmod(step, schedule.steps_per_epoch)
@@ -176,7 +198,8 @@ def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "expected"), [({"samples": 50}, "50 samples, but had 40"), ({"seed": 2}, "the seed is 2")]
+    ("change", "expected"),
+    [({"samples": 50}, "50 samples, but had 40"), ({"seed": 2}, "the seed is 2")],
 )
 def test_different_size_or_seed_is_rejected(change: dict[str, int], expected: str) -> None:
     schedule = SampleSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)

@@ -16,12 +16,21 @@ from support.services.history import member, world
 
 
 def raised(alert: str, subject: str, *, number: int = 1, state: str = "raised") -> Alert:
-    return Alert(alert=alert, subject=subject, state=state, severity="warning", reason=f"{subject}!", number=number)
+    return Alert(
+        alert=alert,
+        subject=subject,
+        state=state,
+        severity="warning",
+        reason=f"{subject}!",
+        number=number,
+    )
 
 
 def job(*events: Alert | AlertSilenced) -> Status:
     status = Status("j")
-    for at, event in enumerate((JobSubmitted(run="r", script="t.py"), world(1, member("a")), *events)):
+    for at, event in enumerate(
+        (JobSubmitted(run="r", script="t.py"), world(1, member("a")), *events)
+    ):
         status = apply_event(status, event, 0.0, wall=1000.0 + at)
     return status
 
@@ -45,7 +54,9 @@ def test_latest_silence_applies_and_persists_across_runs() -> None:
     started, ended = (requests.silence("straggler", seconds=s, now=500.0) for s in (60, 0))
     assert silenced_until(job(started, ended), "straggler", "a") == 500.0
     again = apply_event(
-        apply_event(job(started), JobSubmitted(run="r2", script="t.py"), 1.0), world(9, member("a"), run="r2"), 1.0
+        apply_event(job(started), JobSubmitted(run="r2", script="t.py"), 1.0),
+        world(9, member("a"), run="r2"),
+        1.0,
     )
     assert silenced_until(again, "straggler", "a") == 560.0
 
@@ -57,20 +68,35 @@ def test_unknown_alert_name_is_rejected_with_suggestion() -> None:
 
 
 def test_alert_type_belongs_to_exactly_one_rule() -> None:
-    assert sorted(alert.name for rule in ALL_RULES for alert in rule.alerts) == sorted(AlertType.__members__)
+    assert sorted(alert.name for rule in ALL_RULES for alert in rule.alerts) == sorted(
+        AlertType.__members__
+    )
 
 
 def test_alert_type_has_a_unique_name_and_variant() -> None:
-    assert len({(alert.value.name, alert.value.variant) for alert in AlertType}) == len(AlertType.__members__)
+    assert len({(alert.value.name, alert.value.variant) for alert in AlertType}) == len(
+        AlertType.__members__
+    )
 
 
 def test_report_includes_alert_start_and_silence_end() -> None:
-    status = job(raised("straggler", "a"), requests.silence("straggler", seconds=60, now=500.0, reason="known"))
+    status = job(
+        raised("straggler", "a"),
+        requests.silence("straggler", seconds=60, now=500.0, reason="known"),
+    )
     (alert,) = report(status)["alerts"]
     assert (alert["since"], alert["silenced_until"]) == (1002.0, 560.0)
     (silence,) = report(status)["silences"]
-    assert silence == {"alert": "straggler", "subject": "", "until": 560.0, "seconds": 60, "reason": "known"}
-    assert report(apply_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
+    assert silence == {
+        "alert": "straggler",
+        "subject": "",
+        "until": 560.0,
+        "seconds": 60,
+        "reason": "known",
+    }
+    assert (
+        report(apply_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
+    )
 
 
 def test_alerts_of_same_type_are_grouped() -> None:

@@ -1,4 +1,6 @@
-"""Tests that a job without heartbeats is reported as interrupted only if all its nodes are known to have exited."""
+"""Tests that a job without heartbeats is reported as interrupted only if all its nodes are known to
+have exited.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,12 @@ import pytest
 
 from reknit.deploy.job_reader import status_report
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
-from reknit.job.status.liveness import ABSENT, RUNNING, liveness_without_heartbeats, with_exited_launchers
+from reknit.job.status.liveness import (
+    ABSENT,
+    RUNNING,
+    liveness_without_heartbeats,
+    with_exited_launchers,
+)
 from reknit.job.status.status import Node, Status
 from reknit.services.monitor.dashboard.snapshot import state_of
 from support.services.history import world
@@ -16,7 +23,9 @@ from support.services.history import world
 
 def job(membership: WorldChanged | None = None, **up: bool) -> Status:
     nodes = {name: Node(name, up=is_up) for name, is_up in up.items()}
-    return Status("j", run="r1", spec=JobSubmitted(run="r1", script="t.py"), nodes=nodes, world=membership)
+    return Status(
+        "j", run="r1", spec=JobSubmitted(run="r1", script="t.py"), nodes=nodes, world=membership
+    )
 
 
 @pytest.mark.parametrize("broker_reachable", [True, False])
@@ -40,19 +49,26 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
 
 
 @pytest.mark.parametrize(("exited", "state"), [(["a"], "unknown"), (["a", "b"], "interrupted")])
-def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(exited: list[str], state: str) -> None:
+def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(
+    exited: list[str], state: str
+) -> None:
     assert state_of(with_exited_launchers(job(a=True, b=True), exited), live=False) == state
 
 
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:
     status = job(a=True, b=True)
-    report = status_report(status, liveness_without_heartbeats(status, {"a": False}, broker_reachable=False))
+    report = status_report(
+        status, liveness_without_heartbeats(status, {"a": False}, broker_reachable=False)
+    )
     assert report["reason"] == "the broker is unreachable, and training may be continuing on b"
 
 
 def test_interrupted_job_is_not_reported_as_waiting() -> None:
     report = status_report(job(world(2, status="paused", awaiting="a worker"), a=True), ABSENT)
-    assert (report["state"], report["reason"]) == ("interrupted", "no process of the job is running")
+    assert (report["state"], report["reason"]) == (
+        "interrupted",
+        "no process of the job is running",
+    )
 
 
 def test_job_is_not_interrupted_when_a_node_responds() -> None:

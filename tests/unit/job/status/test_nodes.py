@@ -32,8 +32,12 @@ def agent_joined(node: str, run: str = "r1") -> AgentJoined:
     return AgentJoined(node=node, run=run, host=f"host-{node}", pid=1, nproc=1)
 
 
-def exited(node: str, code: int = -9, *, expected: bool = False, incarnation: int = 1) -> WorkerExited:
-    return WorkerExited(worker=f"{node}-0", incarnation=incarnation, node=node, pid=1, code=code, expected=expected)
+def exited(
+    node: str, code: int = -9, *, expected: bool = False, incarnation: int = 1
+) -> WorkerExited:
+    return WorkerExited(
+        worker=f"{node}-0", incarnation=incarnation, node=node, pid=1, code=code, expected=expected
+    )
 
 
 def started(node: str, incarnation: int = 1) -> WorkerStarted:
@@ -71,10 +75,19 @@ def test_node_counts_rejoins_and_worker_restarts() -> None:
         agent_joined("a"),
     )
     a, b = nodes(status)
-    assert (a["node"], a["host"], a["state"], a["flaps"], a["restarts"]) == ("a", "host-a", "up", 2, 2)
+    assert (a["node"], a["host"], a["state"], a["flaps"], a["restarts"]) == (
+        "a",
+        "host-a",
+        "up",
+        2,
+        2,
+    )
     assert (b["flaps"], b["restarts"], b["seen"]) == (0, 0, 1002.0)
     assert a["seen"] == 1009.0
-    assert [(n["node"], n["flaps"], n["restarts"]) for n in report(status)["nodes"]] == [("a", 2, 2), ("b", 0, 0)]
+    assert [(n["node"], n["flaps"], n["restarts"]) for n in report(status)["nodes"]] == [
+        ("a", 2, 2),
+        ("b", 0, 0),
+    ]
 
 
 def states(status: Status, now: float | None = None) -> dict[str, str]:
@@ -83,7 +96,13 @@ def states(status: Status, now: float | None = None) -> dict[str, str]:
 
 def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
     """The syncing worker was never a member, so no membership change reports its loss."""
-    run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("b"), started("a"), started("b")]
+    run = [
+        JobSubmitted(run="r1", script="t.py"),
+        agent_joined("a"),
+        agent_joined("b"),
+        started("a"),
+        started("b"),
+    ]
     run += [world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS)]
     assert states(status_after(*run)) == {"a-0": "active", "b-0": "syncing"}
     left = status_after(*run, AgentLeft(node="b", reason="killed", arrival=3, swept=True))
@@ -99,12 +118,23 @@ def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
 
 
 def test_syncing_worker_is_unresponsive_when_its_node_misses_heartbeats() -> None:
-    run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("b"), started("a"), started("b")]
+    run = [
+        JobSubmitted(run="r1", script="t.py"),
+        agent_joined("a"),
+        agent_joined("b"),
+        started("a"),
+        started("b"),
+    ]
     status = status_after(*run, world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS))
-    assert states(status, 10.0)["b-0"] == "syncing", "a worker must not be flagged when no heartbeats arrive at all"
+    assert states(status, 10.0)["b-0"] == "syncing", (
+        "a worker must not be flagged when no heartbeats arrive at all"
+    )
     assert states(with_heartbeats(status, "a"), 10.0) == {"a-0": "active", "b-0": "unresponsive"}
     assert states(with_heartbeats(status, "a", "b"), 10.0)["b-0"] == "syncing"
-    assert states(with_heartbeats(with_heartbeats(status, "b"), "a", now=14.0), 14.0)["b-0"] == "unresponsive"
+    assert (
+        states(with_heartbeats(with_heartbeats(status, "b"), "a", now=14.0), 14.0)["b-0"]
+        == "unresponsive"
+    )
 
 
 def test_expected_exits_do_not_count_as_restarts() -> None:
@@ -112,15 +142,22 @@ def test_expected_exits_do_not_count_as_restarts() -> None:
         ([started("a")], exited("a", expected=True)),
         ([started("a")], exited("a", code=0)),
         ([started("a"), WorkerLeaving(worker="a-0", incarnation=1)], exited("a", code=0)),
-        ([started("a"), WorkerFinished(worker="a-0", incarnation=1, generation=1, step=9)], exited("a", code=0)),
+        (
+            [started("a"), WorkerFinished(worker="a-0", incarnation=1, generation=1, step=9)],
+            exited("a", code=0),
+        ),
     ):
-        status = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end)
+        status = status_after(
+            JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end
+        )
         assert nodes(status)[0]["restarts"] == 0, before
 
 
 def test_quarantine_shows_reason_and_expiry() -> None:
     status = status_after(
-        JobSubmitted(run="r1", script="t.py"), agent_joined("a"), quarantined("a", "flapping", 2000.0)
+        JobSubmitted(run="r1", script="t.py"),
+        agent_joined("a"),
+        quarantined("a", "flapping", 2000.0),
     )
     (a,) = nodes(status, wall=1990.0)
     assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
@@ -128,7 +165,11 @@ def test_quarantine_shows_reason_and_expiry() -> None:
     assert "(10 s)" in str(node_row(a, 1990.0)[7])
     status = apply_event(status, quarantined("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = nodes(status, wall=1990.0)
-    assert (a["state"], a["quarantined_until"], a["reason"]) == ("quarantined", 3000.0, "node is failing")
+    assert (a["state"], a["quarantined_until"], a["reason"]) == (
+        "quarantined",
+        3000.0,
+        "node is failing",
+    )
     (a,) = nodes(status, wall=3000.0)
     assert (a["state"], a["reason"], node_row(a, 3000.0)[7]) == ("up", "", "")
     assert nodes(status)[0]["state"] == "up", "quarantine must not be shown without a current time"
@@ -145,13 +186,22 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
         AgentLeft(node="b", reason="drained: rack 3"),
     )
     by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
-    assert (by["b"]["state"], by["b"]["reason"], by["b"]["up"]) == ("gone", "drained: rack 3", False)
+    assert (by["b"]["state"], by["b"]["reason"], by["b"]["up"]) == (
+        "gone",
+        "drained: rack 3",
+        False,
+    )
     assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
     assert by["b"]["gone_at"] == 1006.0
     assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
     status = with_heartbeats(apply_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
     by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
-    assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == ("up", "", 1, 0.0)
+    assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == (
+        "up",
+        "",
+        1,
+        0.0,
+    )
 
 
 def test_node_without_heartbeats_is_not_up() -> None:
@@ -187,10 +237,16 @@ def test_node_is_gone_when_job_is_not_live() -> None:
 
 def test_late_events_about_previous_agent_are_ignored() -> None:
     # The second agent joins at sequence number 3.
-    initial = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a"))
+    initial = status_after(
+        JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a")
+    )
     for late in (AgentLeft(node="a", arrival=2), AgentLeft(node="a", joined=2)):
         assert nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
-    for end in (AgentLeft(node="a", arrival=3, reason="lost"), AgentLeft(node="a", joined=3), AgentLeft(node="a")):
+    for end in (
+        AgentLeft(node="a", arrival=3, reason="lost"),
+        AgentLeft(node="a", joined=3),
+        AgentLeft(node="a"),
+    ):
         (a,) = nodes(apply_event(initial, end, 4.0, 1004.0, 4))
         assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
         assert a["seen"] == (1002.0 if end.arrival else 1004.0), (
@@ -215,23 +271,32 @@ def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> 
 
 def test_last_heartbeat_age_is_shown() -> None:
     status = apply_heartbeat(
-        status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), NodeHeartbeat(node="a", load=1.5), 7.0
+        status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")),
+        NodeHeartbeat(node="a", load=1.5),
+        7.0,
     )
     (a,) = nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
     assert node_row(a, 0.0)[8] == "2.0 s ago"
     (a,) = nodes(status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0)
     at = time.strftime("%T", time.localtime(1001.0))
-    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == ("unresponsive", None, f"last event {at}"), (
-        "an event must not count as a heartbeat"
+    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == (
+        "unresponsive",
+        None,
+        f"last event {at}",
+    ), "an event must not count as a heartbeat"
+    (a,) = nodes(
+        status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0, live=False
     )
-    (a,) = nodes(status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0, live=False)
     assert node_row(a, 0.0)[2] == "gone", "the time of departure is unknown"
 
 
 def test_new_run_resets_node_counters() -> None:
     status = status_after(
-        JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a"), quarantined("a", "flapping", 9e9)
+        JobSubmitted(run="r1", script="t.py"),
+        agent_joined("a"),
+        agent_joined("a"),
+        quarantined("a", "flapping", 9e9),
     )
     status = Status("j", nodes=status.nodes)
     status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)

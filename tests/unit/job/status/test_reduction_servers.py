@@ -1,4 +1,6 @@
-"""Tests for how reduction servers appear in the status, the monitor and the output of `reknit run`."""
+"""Tests for how reduction servers appear in the status, the monitor and the output of `reknit
+run`.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +31,18 @@ from support.services.watched import MonitoredJob
 
 JOINED = ReductionServerJoined(run="r1", server="s", address="h:1", pid=7)
 LEFT = ReductionServerLeft(run="r1", server="s", address="h:1")
-SELECTED = ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1.25e9}, reason="it is faster")
-HEARTBEAT = ServerHeartbeat(server="s", address="h:1", chunks=64, received_bytes=4096, failed_rounds=1, rejected=2)
+SELECTED = ReductionSelected(
+    run="r1", shares={"s": 1.0}, bandwidth={"s": 1.25e9}, reason="it is faster"
+)
+HEARTBEAT = ServerHeartbeat(
+    server="s", address="h:1", chunks=64, received_bytes=4096, failed_rounds=1, rejected=2
+)
 
 
 def status_after(*events: Event) -> Status:
-    """Return the status of a run after these events, and after a heartbeat of the server at time 0."""
+    """Return the status of a run after these events, and after a heartbeat of the server at time
+    0.
+    """
     status = Status("j")
     for event in (JobSubmitted(run="r1", script="t.py"), *events):
         status = apply_event(status, event, 0.0)
@@ -54,24 +62,36 @@ def test_drain_command_explains_how_to_drain_a_server() -> None:
 def test_status_lists_servers_and_choice() -> None:
     status = status_after(JOINED, SELECTED)
     summary = report(status, 1.0)
-    server = {"server": "s", "address": "h:1", "pid": 7, "state": "up", "share": 1.0, "bandwidth": 1.25e9}
+    server = {
+        "server": "s",
+        "address": "h:1",
+        "pid": 7,
+        "state": "up",
+        "share": 1.0,
+        "bandwidth": 1.25e9,
+    }
     server |= {"chunks": 64, "received_bytes": 4096, "failed_rounds": 1, "rejected": 2}
     assert summary["reduction"] == {"reason": "it is faster", "servers": [server]}
     assert status_lines.servers(summary) == [("s", "h:1", "up", "100%", "10.0 Gbit/s", 64)]
-    assert ("exchange", "gradients are added on 1 reduction server: it is faster") in status_lines.summary_lines(
-        summary
-    )
+    assert (
+        "exchange",
+        "gradients are added on 1 reduction server: it is faster",
+    ) in status_lines.summary_lines(summary)
     assert snapshot(View(status), 1.0)["servers"] == {"s": server}
 
 
 def test_status_shows_nothing_when_run_has_no_servers() -> None:
-    summary = report(status_after(ReductionServerJoined(run="earlier", server="s", address="h:1")), 1.0)
+    summary = report(
+        status_after(ReductionServerJoined(run="earlier", server="s", address="h:1")), 1.0
+    )
     assert summary["reduction"] == {"reason": "", "servers": []}
     assert not {"exchange", "dtype"} & dict(status_lines.summary_lines(summary)).keys()
 
 
 def test_status_shows_gradient_dtype_when_it_is_bf16() -> None:
-    status = apply_event(Status("j"), JobSubmitted(run="r1", script="t.py", gradient_dtype="bf16"), 0.0)
+    status = apply_event(
+        Status("j"), JobSubmitted(run="r1", script="t.py", gradient_dtype="bf16"), 0.0
+    )
     assert "bf16" in dict(status_lines.summary_lines(report(status)))["dtype"]
 
 
@@ -84,7 +104,10 @@ def test_server_is_not_responding_when_heartbeats_stop() -> None:
 def test_server_disappears_when_drained_or_run_has_finished() -> None:
     assert states(status_after(JOINED, LEFT), 1.0) == ["draining"]
     assert states(status_after(JOINED, LEFT), 10.0) == []
-    assert states(status_after(JOINED, JobFinished(run="r1", outcome="completed", reason="")), 1.0) == []
+    assert (
+        states(status_after(JOINED, JobFinished(run="r1", outcome="completed", reason="")), 1.0)
+        == []
+    )
 
 
 def test_server_is_unaffected_by_the_process_that_it_replaced() -> None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.events import AgentJoined, CheckpointRequested, DrainRequested, JobScaled, JobSubmitted, Terms
+from reknit.events import (
+    AgentJoined,
+    CheckpointRequested,
+    DrainRequested,
+    JobScaled,
+    JobSubmitted,
+    Terms,
+)
 from reknit.job.status import requests
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
@@ -27,7 +34,9 @@ def job_with_node() -> Status:
 
 
 def test_valid_request_returns_event() -> None:
-    assert requests.drain(job("n-0", "n-1"), "n-0", "hot") == DrainRequested(target="n-0", reason="hot", is_manual=True)
+    assert requests.drain(job("n-0", "n-1"), "n-0", "hot") == DrainRequested(
+        target="n-0", reason="hot", is_manual=True
+    )
     replaced = DrainRequested(target="n-0", replace=True, is_manual=True)
     assert requests.drain(job("n-0"), "n-0", replace=True) == replaced, (
         "the last worker can be replaced, because its replacement joins first"

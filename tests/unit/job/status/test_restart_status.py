@@ -5,7 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from reknit.cli import status_lines
-from reknit.events import Alert, Event, JobFinished, JobSubmitted, Member, WorkerFailed, WorkerStarted, WorldChanged
+from reknit.events import (
+    Alert,
+    Event,
+    JobFinished,
+    JobSubmitted,
+    Member,
+    WorkerFailed,
+    WorkerStarted,
+    WorldChanged,
+)
 from reknit.job.status.json_report import report
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
@@ -14,11 +23,23 @@ ERROR = "rank 1 on a was killed"
 
 
 def attempt(number: int) -> list[Event]:
-    members = tuple(Member(worker=f"a-{i}", incarnation=number, node="a", pid=10 + i, address="h:1") for i in range(2))
-    world = WorldChanged(
-        generation=number, run="r", mode="restart", status="running", members=members, reason="", restarts=number - 1
+    members = tuple(
+        Member(worker=f"a-{i}", incarnation=number, node="a", pid=10 + i, address="h:1")
+        for i in range(2)
     )
-    return [*(WorkerStarted(worker=m.worker, incarnation=number, node="a", pid=m.pid) for m in members), world]
+    world = WorldChanged(
+        generation=number,
+        run="r",
+        mode="restart",
+        status="running",
+        members=members,
+        reason="",
+        restarts=number - 1,
+    )
+    return [
+        *(WorkerStarted(worker=m.worker, incarnation=number, node="a", pid=m.pid) for m in members),
+        world,
+    ]
 
 
 def after_restart(*later: Event) -> dict[str, Any]:
@@ -27,7 +48,9 @@ def after_restart(*later: Event) -> dict[str, Any]:
         JobSubmitted(run="r", script="train.py", mode="restart"),
         *attempt(1),
         WorkerFailed(worker="a-1", incarnation=1, error=ERROR, traceback="", rank=1),
-        Alert(alert="worker-failed", subject="a-1", severity="warning", state="raised", reason=ERROR),
+        Alert(
+            alert="worker-failed", subject="a-1", severity="warning", state="raised", reason=ERROR
+        ),
         *attempt(2),
         *later,
     ):
@@ -41,7 +64,10 @@ def test_status_shows_ranks() -> None:
         dict(zip(status_lines.worker_columns(status_report), row, strict=True))
         for row in status_lines.workers(status_report)
     ]
-    assert [(row["worker"], row["rank"], row["note"]) for row in rows] == [("a-0", 0, ""), ("a-1", 1, "")]
+    assert [(row["worker"], row["rank"], row["note"]) for row in rows] == [
+        ("a-0", 0, ""),
+        ("a-1", 1, ""),
+    ]
     assert "2 ranks" in dict(status_lines.summary_lines(status_report))["members"]
     assert len(status_lines.alerts(status_report)) == 1
 
@@ -56,4 +82,9 @@ def test_status_shows_failure_only_as_history_when_job_has_completed() -> None:
 
 
 def test_status_keeps_alert_when_job_has_failed() -> None:
-    assert len(status_lines.alerts(after_restart(JobFinished(run="r", outcome="failed", reason=ERROR)))) == 1
+    assert (
+        len(
+            status_lines.alerts(after_restart(JobFinished(run="r", outcome="failed", reason=ERROR)))
+        )
+        == 1
+    )

@@ -1,4 +1,6 @@
-"""Tests for deriving a job's status from events and heartbeats, as shown by `reknit status` and the dashboard."""
+"""Tests for deriving a job's status from events and heartbeats, as shown by `reknit status` and the
+dashboard.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,9 @@ def start_events() -> tuple[Event, ...]:
 
 def record(step: int, loss: float | None = 0.5, generation: int = 1) -> StepsCommitted:
     ranges = split(4, ["a", "b"])
-    return StepsCommitted(run="r1", first=step, last=step, generation=generation, ranges=ranges, slots=4, loss=loss)
+    return StepsCommitted(
+        run="r1", first=step, last=step, generation=generation, ranges=ranges, slots=4, loss=loss
+    )
 
 
 def states(status: Status) -> dict[str, str]:
@@ -73,10 +77,16 @@ def test_job_state_follows_run_lifecycle() -> None:
     assert running.state == "running"
     assert states(running) == {"a": "active", "b": "active"}
     assert (running.committed, running.steps) == (2, 30)
-    lost = status_after(*start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died"))
+    lost = status_after(
+        *start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died")
+    )
     assert lost.state == "degraded"
     assert lost.lost == {"b": "b died"}
-    joined = status_after(*start_events(), world(2, member("a"), removed=("b",)), world(3, member("a"), member("b", 2)))
+    joined = status_after(
+        *start_events(),
+        world(2, member("a"), removed=("b",)),
+        world(3, member("a"), member("b", 2)),
+    )
     assert (joined.state, states(joined)) == ("running", {"a": "active", "b": "syncing"})
     caught = WorkerCaughtUp(worker="b", incarnation=2, generation=3, step=1)
     assert states(apply_event(joined, caught, 9.0))["b"] == "active"
@@ -87,9 +97,16 @@ def test_job_state_follows_run_lifecycle() -> None:
     assert report(status_after(*start_events(), end))["root_worker"] == "b"
 
 
-def make_heartbeat(worker: str, committed: int, incarnation: int = 1, phase: str = "sync") -> WorkerHeartbeat:
+def make_heartbeat(
+    worker: str, committed: int, incarnation: int = 1, phase: str = "sync"
+) -> WorkerHeartbeat:
     return WorkerHeartbeat(
-        worker=worker, incarnation=incarnation, generation=0, step=committed, committed=committed, phase=phase
+        worker=worker,
+        incarnation=incarnation,
+        generation=0,
+        step=committed,
+        committed=committed,
+        phase=phase,
     )
 
 
@@ -105,9 +122,13 @@ def test_joining_worker_is_syncing_until_caught_up() -> None:
     status = apply_heartbeat(status, make_heartbeat("c", 7), 21.0)
     assert (shown(status)["step"], shown(status)["note"]) == (7, "13 steps behind")
     assert (status.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
-    status = apply_event(status, WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=20), 22.0)
+    status = apply_event(
+        status, WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=20), 22.0
+    )
     assert (states(status)["c"], shown(status)["note"]) == ("ready", "caught up at step 20")
-    status = apply_event(status, world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 23.0)
+    status = apply_event(
+        status, world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 23.0
+    )
     assert (states(status)["c"], shown(status)["note"]) == ("active", "")
     assert report(status)["world"]["planned"] is True
     assert [w["planned"] for w in report(status)["worlds"]] == [False, True]
@@ -132,7 +153,9 @@ def test_joining_worker_is_syncing_only_while_ring_is_running() -> None:
     assert (
         states(
             status_after(
-                *start_events(), registered("c", TERMS), WorkerCaughtUp(worker="c", incarnation=0, generation=1, step=1)
+                *start_events(),
+                registered("c", TERMS),
+                WorkerCaughtUp(worker="c", incarnation=0, generation=1, step=1),
             )
         )["c"]
         == "syncing"
@@ -150,25 +173,36 @@ def test_reregistration_resets_worker_only_for_new_incarnation() -> None:
 
 def test_evicted_worker_resyncs_when_it_returns() -> None:
     status = status_after(
-        *start_events(), world(2, member("a"), removed=("b",), reason="b died"), registered("b", TERMS)
+        *start_events(),
+        world(2, member("a"), removed=("b",), reason="b died"),
+        registered("b", TERMS),
     )
     assert (states(status)["b"], status.workers["b"].current) == ("syncing", False)
     assert status.state == "degraded", "the worker has not rejoined yet"
-    status = apply_event(status, WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0)
+    status = apply_event(
+        status, WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0
+    )
     status = apply_event(status, world(3, member("a"), member("b")), 9.0)
     assert (states(status)["b"], status.state) == ("active", "running")
 
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_new_incarnation_is_unaffected_by_removal_of_previous(inside: bool) -> None:
-    """The previous incarnation can be removed after the new incarnation has registered or caught up."""
+    """The previous incarnation can be removed after the new incarnation has registered or caught
+    up.
+    """
     started = WorkerStarted(worker="b", incarnation=2, node="n", pid=5)
     caught = WorkerCaughtUp(worker="b", incarnation=2, generation=1, step=1)
     status = status_after(
-        *start_events(), started, registered("b", TERMS, incarnation=2), *([caught] if inside else [])
+        *start_events(),
+        started,
+        registered("b", TERMS, incarnation=2),
+        *([caught] if inside else []),
     )
     members = (member("a"), member("b", 2)) if inside else (member("a"),)
-    status = apply_event(status, world(2, *members, removed=("b",), added=("b",) * inside, reason="b died"), 9.0)
+    status = apply_event(
+        status, world(2, *members, removed=("b",), added=("b",) * inside, reason="b died"), 9.0
+    )
     assert states(status)["b"] == ("active" if inside else "syncing")
     assert status.lost == ({} if inside else {"b": "b died"})
 
@@ -176,47 +210,69 @@ def test_new_incarnation_is_unaffected_by_removal_of_previous(inside: bool) -> N
 def test_worker_is_active_after_restoring_checkpoint() -> None:
     caught = WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=1)
     status = status_after(
-        *start_events(), registered("c", TERMS), caught, registered("d", TERMS), world(2, status="paused")
+        *start_events(),
+        registered("c", TERMS),
+        caught,
+        registered("d", TERMS),
+        world(2, status="paused"),
     )
     status = apply_event(status, world(3, member("c"), member("d")), 9.0)
     assert (states(status)["c"], states(status)["d"]) == ("active", "syncing")
-    status = apply_event(status, CheckpointRestored(run="r1", checkpoint="k", step=0, worker="d", generation=3), 9.0)
+    status = apply_event(
+        status, CheckpointRestored(run="r1", checkpoint="k", step=0, worker="d", generation=3), 9.0
+    )
     assert states(status)["d"] == "active"
 
 
 def test_scale_down_does_not_degrade_job() -> None:
-    status = status_after(*start_events(), JobScaled(workers=1), world(2, member("a"), removed=("b",)))
+    status = status_after(
+        *start_events(), JobScaled(workers=1), world(2, member("a"), removed=("b",))
+    )
     assert status.state == "running"
 
 
 def test_warning_alert_degrades_running_job() -> None:
-    alert = Alert(alert="straggler", subject="a", state="raised", severity="warning", reason="slow", number=1)
+    alert = Alert(
+        alert="straggler", subject="a", state="raised", severity="warning", reason="slow", number=1
+    )
     status = status_after(*start_events(), alert)
     assert status.state == "degraded"
     assert status.degraded_reason == report(status)["reason"] == "straggler (a)"
-    over = Alert(alert="straggler", subject="a", state="cleared", severity="warning", reason="over", number=1)
+    over = Alert(
+        alert="straggler", subject="a", state="cleared", severity="warning", reason="over", number=1
+    )
     after = apply_event(status, over, 9.0)
     assert (after.state, after.degraded_reason, report(after)["reason"]) == ("running", "", "")
 
 
 def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
     def alert(name: str, subject: str, severity: str = "warning") -> Alert:
-        return Alert(alert=name, subject=subject, state="raised", severity=severity, reason="x", number=1)  # type: ignore[arg-type]
+        return Alert(
+            alert=name, subject=subject, state="raised", severity=severity, reason="x", number=1
+        )  # type: ignore[arg-type]
 
     status = status_after(*start_events(), world(2, member("a"), removed=("b",), reason="b died"))
     assert status.degraded_reason == "b is missing"
-    for raised in (alert("worker-failed", "b"), alert("checkpoint-failed", "j"), alert("job-recovering", "j", "info")):
+    for raised in (
+        alert("worker-failed", "b"),
+        alert("checkpoint-failed", "j"),
+        alert("job-recovering", "j", "info"),
+    ):
         status = apply_event(status, raised, 9.0)
     status = apply_event(status, alert("insufficient-workers", "j", "critical"), 9.0)
     assert status.degraded_reason == "b is missing, checkpoint-failed"
     status = apply_event(status, world(3, member("a"), member("b", 2)), 9.0)
-    assert status.degraded_reason == "checkpoint-failed, worker-failed (b)", "listed until the monitor clears it"
+    assert status.degraded_reason == "checkpoint-failed, worker-failed (b)", (
+        "listed until the monitor clears it"
+    )
 
 
 def test_epoch_is_derived_from_committed_steps() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(12)))
     early = make_heartbeat("a", 0)
-    assert report(apply_heartbeat(status, early, 20.0), 20.0)["progress"]["epoch"] == 1, "an epoch has ten steps"
+    assert report(apply_heartbeat(status, early, 20.0), 20.0)["progress"]["epoch"] == 1, (
+        "an epoch has ten steps"
+    )
 
 
 def test_second_submission_is_ignored_while_run_is_active() -> None:
@@ -225,8 +281,17 @@ def test_second_submission_is_ignored_while_run_is_active() -> None:
 
 
 def test_new_run_resets_progress_but_keeps_alerts() -> None:
-    alert = Alert(alert="job-failed", subject="j", state="raised", severity="critical", reason="boom", number=3)
-    status = status_after(*start_events(), record(0), JobFinished(run="r1", outcome="failed"), alert)
+    alert = Alert(
+        alert="job-failed",
+        subject="j",
+        state="raised",
+        severity="critical",
+        reason="boom",
+        number=3,
+    )
+    status = status_after(
+        *start_events(), record(0), JobFinished(run="r1", outcome="failed"), alert
+    )
     status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 9.0)
     assert (status.run, status.committed, status.worlds) == ("r2", 0, ())
     assert status.numbers == {("job-failed", "j"): 3}
@@ -239,7 +304,11 @@ def test_restore_rolls_back_progress_and_ignores_stale_records() -> None:
     assert (status.committed, [s for s, _ in status.losses]) == (4, [0, 1, 2, 3])
     assert status.loss == status.losses[-1][1]
     assert (
-        apply_event(status, CheckpointRestored(run="r1", checkpoint="", step=0, worker="c", generation=3), 21.0).loss
+        apply_event(
+            status,
+            CheckpointRestored(run="r1", checkpoint="", step=0, worker="c", generation=3),
+            21.0,
+        ).loss
         is None
     )
     assert apply_event(status, record(10, generation=1), 21.0).committed == 4
@@ -265,7 +334,14 @@ def test_report_is_valid_json_with_non_finite_loss() -> None:
     status = apply_heartbeat(
         status,
         WorkerHeartbeat(
-            worker="a", incarnation=1, generation=1, step=1, committed=1, loss=float("inf"), rate=float("nan"), rss=7
+            worker="a",
+            incarnation=1,
+            generation=1,
+            step=1,
+            committed=1,
+            loss=float("inf"),
+            rate=float("nan"),
+            rss=7,
         ),
         9.0,
     )
@@ -277,7 +353,9 @@ def test_report_is_valid_json_with_non_finite_loss() -> None:
 
 
 def test_report_includes_remaining_time_and_recovery_time() -> None:
-    status = status_after(*start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died"))
+    status = status_after(
+        *start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died")
+    )
     status = apply_event(status, RingRecovered(worker="a", generation=2, step=1, seconds=0.04), 9.0)
     saved = CheckpointCommitted(checkpoint="c", step=1, path="p", bytes=1, seconds=0.1)
     status = apply_event(status, saved, 9.5)
@@ -309,7 +387,10 @@ def test_report_includes_remaining_time_and_recovery_time() -> None:
     ],
 )
 def test_describe_worker_exit(fields: dict[str, object], words: str) -> None:
-    assert describe_worker_exit(WorkerExited(worker="a", incarnation=1, node="n", pid=1, **fields)) == words
+    assert (
+        describe_worker_exit(WorkerExited(worker="a", incarnation=1, node="n", pid=1, **fields))
+        == words
+    )
 
 
 @pytest.mark.parametrize(
@@ -323,38 +404,59 @@ def test_worker_state_after_exit(code: int, expected: bool, state: str) -> None:
 
 def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
     def after_heartbeat(status: Status, error: str) -> Status:
-        heartbeat = WorkerHeartbeat(worker="a", incarnation=1, generation=1, step=0, committed=0, store_error=error)
+        heartbeat = WorkerHeartbeat(
+            worker="a", incarnation=1, generation=1, step=0, committed=0, store_error=error
+        )
         return apply_heartbeat(status, heartbeat, 9.0)
 
     waiting = after_heartbeat(status_after(*start_events()), "no reply")
     assert waiting.state == "degraded"
-    assert report(waiting, 9.0)["reason"] == "a is waiting to restore a checkpoint (last error: no reply)"
+    assert (
+        report(waiting, 9.0)["reason"]
+        == "a is waiting to restore a checkpoint (last error: no reply)"
+    )
     assert after_heartbeat(waiting, "").state == "running"
 
 
 @pytest.mark.parametrize(
     ("message", "expected"),
     [
-        ("AcceleratorError: CUDA error: ECC\nSearch for it in https://nvidia.com", "AcceleratorError: CUDA error: ECC"),
-        ('OSError: Caught in a worker.\nOriginal Traceback:\n  File "b.py"\nOSError: no data', "OSError: no data"),
+        (
+            "AcceleratorError: CUDA error: ECC\nSearch for it in https://nvidia.com",
+            "AcceleratorError: CUDA error: ECC",
+        ),
+        (
+            'OSError: Caught in a worker.\nOriginal Traceback:\n  File "b.py"\nOSError: no data',
+            "OSError: no data",
+        ),
         ("RuntimeError: Errors in loading:\n\tMissing key", "Missing key"),
         ("OSError: this was handled\nstep 7\ndataset missing", "dataset missing"),
     ],
 )
-def test_failure_line_names_the_cause_when_the_message_has_several_lines(message: str, expected: str) -> None:
+def test_failure_line_names_the_cause_when_the_message_has_several_lines(
+    message: str, expected: str
+) -> None:
     trace = f'Traceback (most recent call last):\n  File "a.py", line 1\n    step()\n{message}\n'
-    assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == expected
+    assert (
+        failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace))
+        == expected
+    )
 
 
 def test_last_line_of_a_failure() -> None:
     trace = "Traceback:\n  File x\nValueError: boom\n\n"
-    assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace)) == "ValueError: boom"
+    assert (
+        failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback=trace))
+        == "ValueError: boom"
+    )
     assert failure_line(WorkerFailed(worker="a", incarnation=1, error="E", traceback="")) == "E"
 
 
 def test_rejected_worker_shows_reason() -> None:
     status = status_after(
-        *start_events(), registered("x", TERMS), WorkerRefused(worker="x", incarnation=1, reason="slots differ")
+        *start_events(),
+        registered("x", TERMS),
+        WorkerRefused(worker="x", incarnation=1, reason="slots differ"),
     )
     assert (status.workers["x"].state, status.workers["x"].note) == ("refused", "slots differ")
 
@@ -407,7 +509,11 @@ def test_listed_hosts_show_which_nodes_are_on_them() -> None:
 
 def test_report_awaits_no_worker_when_all_nodes_have_left() -> None:
     joined = AgentJoined(node="n", run="r1", host="h", pid=1, nproc=2)
-    paused = (*start_events(), joined, world(2, status="paused", removed=("a", "b"), awaiting="a worker"))
+    paused = (
+        *start_events(),
+        joined,
+        world(2, status="paused", removed=("a", "b"), awaiting="a worker"),
+    )
     assert report(status_after(*paused))["reason"] == "waiting for a worker"
     found = report(status_after(*paused, AgentLeft(node="n")))
     assert (found["state"], found["reason"]) == ("interrupted", "all nodes have left")

@@ -10,7 +10,14 @@ from reknit.job.status.worker_counts import count_spares, describe_group_size
 
 def members(active: int, spare: int) -> list[Member]:
     return [
-        Member(worker=f"w{i}", incarnation=1, node="n", pid=1, address="a:1", role="active" if i < active else "spare")
+        Member(
+            worker=f"w{i}",
+            incarnation=1,
+            node="n",
+            pid=1,
+            address="a:1",
+            role="active" if i < active else "spare",
+        )
         for i in range(active + spare)
     ]
 
@@ -27,7 +34,9 @@ def members(active: int, spare: int) -> list[Member]:
         (2, 0, 2, "2 workers"),
     ],
 )
-def test_headcount_lists_workers_and_spares(active: int, spare: int, slots: int, expected: str) -> None:
+def test_headcount_lists_workers_and_spares(
+    active: int, spare: int, slots: int, expected: str
+) -> None:
     assert describe_group_size(members(active, spare), slots) == expected
 
 

@@ -22,7 +22,9 @@ def alive(name: str, epoch: int = 1, incarnation: int = 0) -> MemberUpdate:
 
 
 updates = st.builds(
-    lambda name, epoch, incarnation, state: MemberUpdate(name, epoch, incarnation, state, f"{name}{epoch}", 1, "x"),
+    lambda name, epoch, incarnation, state: MemberUpdate(
+        name, epoch, incarnation, state, f"{name}{epoch}", 1, "x"
+    ),
     st.sampled_from(NAMES),
     st.integers(1, 3),
     st.integers(0, 3),
@@ -47,7 +49,9 @@ def test_update_precedence(one: MemberUpdate, than: MemberUpdate, expected: bool
 
 
 @given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
-def test_views_converge_regardless_of_update_order(received: list[MemberUpdate], rng: object) -> None:
+def test_views_converge_regardless_of_update_order(
+    received: list[MemberUpdate], rng: object
+) -> None:
     # The death of an unknown node is ignored, so make every node known first.
     all_nodes = [alive(name) for name in NAMES]
     views = []
@@ -68,13 +72,26 @@ def test_settling_does_not_change_view(received: list[MemberUpdate]) -> None:
     view = MemberList()
     for update in received:
         view.put(update, 0.0)
-    before = sorted(view.names()), view.digest, view.sums(), {n: view.successors(n, 3) for n in view.names()}
+    before = (
+        sorted(view.names()),
+        view.digest,
+        view.sums(),
+        {n: view.successors(n, 3) for n in view.names()},
+    )
     view.forget(1.0)
     view.settle(100.0, 5.0)
-    assert before == (sorted(view.names()), view.digest, view.sums(), {n: view.successors(n, 3) for n in view.names()})
-    for update in received:  # Earlier updates are still reflected, unless the node has been forgotten.
+    assert before == (
+        sorted(view.names()),
+        view.digest,
+        view.sums(),
+        {n: view.successors(n, 3) for n in view.names()},
+    )
+    # Earlier updates are still reflected, unless the node has been forgotten.
+    for update in received:
         held = view.get(update.name)
-        assert held is None or held.rank >= update.rank or not held.present or update.present is False
+        assert (
+            held is None or held.rank >= update.rank or not held.present or update.present is False
+        )
 
 
 def test_equal_views_share_one_roster() -> None:

@@ -80,7 +80,9 @@ def reports(subject: str, number: int) -> dict[str, list[str]]:
 
 
 def test_every_node_has_observers_other_than_itself() -> None:
-    assert all(2 <= len(set(watchers)) <= 5 and name not in watchers for name, watchers in WATCHED.items())
+    assert all(
+        2 <= len(set(watchers)) <= 5 and name not in watchers for name, watchers in WATCHED.items()
+    )
 
 
 def test_subject_is_unstable_between_thresholds_and_unreachable_above() -> None:
@@ -107,7 +109,9 @@ def test_unhealthy_observers_abstain_and_thresholds_shrink() -> None:
     watchers = WATCHED[subject]
     for isolated, needed in ((0, 4), (1, 4), (2, 3), (3, 2), (4, 1)):
         reported_by = {
-            number: aggregate_reports(reports(subject, number), WATCHED, TRAIN, watchers[5 - isolated :])
+            number: aggregate_reports(
+                reports(subject, number), WATCHED, TRAIN, watchers[5 - isolated :]
+            )
             for number in range(6 - isolated)
         }
         assert [number for number, found in reported_by.items() if subject in found.out] == list(

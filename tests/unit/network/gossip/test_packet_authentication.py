@@ -25,10 +25,19 @@ messages = st.one_of(
     st.builds(Ack, numbers, numbers),
     st.builds(PingReq, numbers, names, names, st.integers(0, 65535)),
     st.builds(Nack, numbers),
-    st.builds(Sync, st.lists(numbers, min_size=BUCKETS, max_size=BUCKETS).map(tuple), st.booleans()),
+    st.builds(
+        Sync, st.lists(numbers, min_size=BUCKETS, max_size=BUCKETS).map(tuple), st.booleans()
+    ),
 )
 updates = st.builds(
-    MemberUpdate, names, numbers, st.integers(0, 2**32), st.integers(0, 3), names, st.integers(0, 65535), names
+    MemberUpdate,
+    names,
+    numbers,
+    st.integers(0, 2**32),
+    st.integers(0, 3),
+    names,
+    st.integers(0, 65535),
+    names,
 )
 packets = st.builds(
     Packet,

@@ -1,4 +1,6 @@
-"""Tests for the gossip protocol under joins, crashes, partitions and pauses in a virtual-time network."""
+"""Tests for the gossip protocol under joins, crashes, partitions and pauses in a virtual-time
+network.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +105,9 @@ def test_failed_link_between_two_nodes_evicts_neither() -> None:
     net.run(60.0)
     assert net.events_of("gone") == []  # Indirect probes through other nodes succeeded.
     watched = observers(net.nodes, TRAIN)
-    assert not aggregate_reports({n: g.observer.silent for n, g in net.nodes.items()}, watched, TRAIN).out
+    assert not aggregate_reports(
+        {n: g.observer.silent for n, g in net.nodes.items()}, watched, TRAIN
+    ).out
 
 
 def test_restart_under_same_name_takes_effect_immediately() -> None:
@@ -125,8 +129,16 @@ def test_name_of_departed_node_can_be_reused_at_new_address() -> None:
     net._flush("n2")
     net.crash("n2")
     net.run(1.0)
-    assert all(not (held := g.view.get("n2")) or held.state == State.LEFT for g in net.nodes.values())
-    joining = Gossip(LocalNode("n2", 2, address("elsewhere")), preset=TRAIN, seed=1, now=net.now, seeds=[address("n0")])
+    assert all(
+        not (held := g.view.get("n2")) or held.state == State.LEFT for g in net.nodes.values()
+    )
+    joining = Gossip(
+        LocalNode("n2", 2, address("elsewhere")),
+        preset=TRAIN,
+        seed=1,
+        now=net.now,
+        seeds=[address("n0")],
+    )
     net.nodes["elsewhere"] = joining
     net._flush("elsewhere")
     net.run(5.0)
@@ -140,7 +152,11 @@ def test_new_name_at_existing_address_replaces_old_name() -> None:
     net.run(2.0)
     net.crash("n2")
     net.nodes["n2"] = Gossip(
-        LocalNode("fresh", 2, address("n2")), preset=TRAIN, seed=1, now=net.now, seeds=[address("n0")]
+        LocalNode("fresh", 2, address("n2")),
+        preset=TRAIN,
+        seed=1,
+        now=net.now,
+        seeds=[address("n0")],
     )
     net._flush("n2")
     net.run(1.0)
@@ -152,7 +168,9 @@ def test_node_is_notified_when_superseded_by_newer_process() -> None:
     net = Net()
     net.add_many(5)
     net.run(1.0)
-    later = Gossip(LocalNode("n2", 9, address("x")), preset=TRAIN, seed=1, now=net.now, seeds=[address("n0")])
+    later = Gossip(
+        LocalNode("n2", 9, address("x")), preset=TRAIN, seed=1, now=net.now, seeds=[address("n0")]
+    )
     net.nodes["x"] = later
     net._flush("x")
     net.run(5.0)
@@ -161,7 +179,9 @@ def test_node_is_notified_when_superseded_by_newer_process() -> None:
 
 @pytest.mark.parametrize("down", [0.2, 3.0, 20.0])
 def test_restart_with_clock_set_back_is_not_superseded(down: float) -> None:
-    """A restarted node whose epoch is below its predecessor's finds that out from its peers and raises its epoch."""
+    """A restarted node whose epoch is below its predecessor's finds that out from its peers and
+    raises its epoch.
+    """
     net = Net()
     names = net.add_many(8)
     net.run(3.0)
@@ -169,7 +189,9 @@ def test_restart_with_clock_set_back_is_not_superseded(down: float) -> None:
     net.run(down)
     net.add("n2", epoch=-3_600_000, seeds=["n0"])
     net.until(net.agree, 15.0)
-    assert all((held := g.view.get("n2")) is not None and held.epoch == 2 for g in net.nodes.values())
+    assert all(
+        (held := g.view.get("n2")) is not None and held.epoch == 2 for g in net.nodes.values()
+    )
     assert net.events_of("superseded") == []
     assert set(names) == set(net.nodes)
 
@@ -182,7 +204,9 @@ def test_stale_leave_does_not_override_newer_join() -> None:
     net.until(net.agree, 10.0)
     late = with_state(MemberUpdate("n1", 1, 7, 0, *address("n1")), State.LEFT, "n1")
     for name in ("n0", "n2", "n3"):
-        net.nodes[name].on_packet(net.now, Packet("n2" if name != "n2" else "n0", 1, name, (), (late,)), address("n2"))
+        net.nodes[name].on_packet(
+            net.now, Packet("n2" if name != "n2" else "n0", 1, name, (), (late,)), address("n2")
+        )
     net.run(5.0)
     assert net.agree()
 

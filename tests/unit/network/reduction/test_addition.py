@@ -12,10 +12,16 @@ def test_bf16_addition_matches_torch_for_every_value() -> None:
     left = torch.arange(-(1 << 15), 1 << 15).to(torch.int16).view(torch.bfloat16)
     for seed in range(8):
         # Nearby values exercise the rounding, and random ones overflow, subnormal numbers and NaN.
-        right = left[torch.randperm(len(left), generator=torch.Generator().manual_seed(seed))] if seed else left.roll(3)
+        right = (
+            left[torch.randperm(len(left), generator=torch.Generator().manual_seed(seed))]
+            if seed
+            else left.roll(3)
+        )
         actual = torch.empty_like(left)
         with np.errstate(invalid="ignore", over="ignore"):
             add("bf16", *(values.view(torch.uint8).numpy() for values in (left, right, actual)))
         expected = left + right
         assert torch.equal(actual.isnan(), expected.isnan())
-        assert torch.equal(*(values[~expected.isnan()].view(torch.int16) for values in (actual, expected)))
+        assert torch.equal(
+            *(values[~expected.isnan()].view(torch.int16) for values in (actual, expected))
+        )

@@ -18,7 +18,10 @@ def pair(left: Any, right: Any, _target: object = None) -> Any:
 
 
 def canonical(slots: int, size: int) -> Any:
-    blocks = [functools.reduce(pair, range(first, min(first + size, slots))) for first in range(0, slots, size)]
+    blocks = [
+        functools.reduce(pair, range(first, min(first + size, slots)))
+        for first in range(0, slots, size)
+    ]
     return functools.reduce(pair, blocks)
 
 
@@ -52,4 +55,8 @@ def test_first_worker_needs_one_sum_for_any_number_of_blocks() -> None:
 
 
 def test_slots_stay_apart_when_another_worker_has_started_their_block() -> None:
-    assert [slots for slots, _ in sums_of(Blocks(4, 8), 2, 6)] == [range(2, 3), range(3, 4), range(4, 6)]
+    assert [slots for slots, _ in sums_of(Blocks(4, 8), 2, 6)] == [
+        range(2, 3),
+        range(3, 4),
+        range(4, 6),
+    ]

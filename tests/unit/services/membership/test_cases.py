@@ -14,7 +14,9 @@ from support.membership.fake_cluster import JOB, FakeCluster, FakeService
 
 @pytest.mark.parametrize("names", [["a-0", "b-0"], ["b-0", "a-0"]])
 def test_services_agree_when_timestamps_are_equal(names: list[str]) -> None:
-    """Two services publish a single, identical membership even if all events have the same timestamp."""
+    """Two services publish a single, identical membership even if all events have the same
+    timestamp.
+    """
     cluster = FakeCluster(services=2, min_nodes=2, max_nodes=2)
     cluster.services[1] = FakeService(MembershipState(JOB, "m1"), None)
     cluster.services[1].view = cluster.replay()
@@ -28,7 +30,9 @@ def test_services_agree_when_timestamps_are_equal(names: list[str]) -> None:
 
 
 def test_log_state_is_independent_of_publisher_clocks() -> None:
-    """Replaying the event log gives the same state even if the publishers' clocks differ by years."""
+    """Replaying the event log gives the same state even if the publishers' clocks differ by
+    years.
+    """
     cluster = FakeCluster(min_nodes=1, max_nodes=3)
     cluster.start_run("a-0", "b-0", "c-0")
     cluster.committed(3)
@@ -41,6 +45,9 @@ def test_log_state_is_independent_of_publisher_clocks() -> None:
     for seq, event, _ in cluster.log:
         wall = rng.uniform(-1e9, 1e10)
         view = decide(
-            view, ReducerInput(JOB, event, cluster.now, seq=seq, live=False, wall=wall, at=cluster.stored[seq - 1])
+            view,
+            ReducerInput(
+                JOB, event, cluster.now, seq=seq, live=False, wall=wall, at=cluster.stored[seq - 1]
+            ),
         ).state
     assert view.log_state == cluster.services[0].view.log_state

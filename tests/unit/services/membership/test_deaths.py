@@ -8,7 +8,9 @@ from reknit.events import WorkerStuck, WorldChanged
 from support.membership.fake_cluster import FakeCluster
 
 SOON = 0.06
-"""Time in seconds allowed for an eviction on conclusive evidence, which takes a few event round trips."""
+"""Time in seconds allowed for an eviction on conclusive evidence, which takes a few event round
+trips.
+"""
 
 
 def ring_of(*workers: str, **spec: object) -> FakeCluster:
@@ -25,7 +27,11 @@ def gone(cluster: FakeCluster, worker: str) -> float:
 
 def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
     proc = cluster.workers[worker]
-    cluster.publish(WorkerStuck(worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5))
+    cluster.publish(
+        WorkerStuck(
+            worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5
+        )
+    )
 
 
 def test_process_exit_is_conclusive() -> None:
@@ -85,7 +91,10 @@ def test_killed_node_causes_one_change_within_milliseconds() -> None:
     cluster.nodes["b"] = False
     for index in range(3):
         cluster.kill(f"b-{index}", silent=True)
-        cluster.later(0.004 + 0.003 * index, lambda i=index: cluster.disconnect(cluster.workers[f"b-{i}"].client_id))
+        cluster.later(
+            0.004 + 0.003 * index,
+            lambda i=index: cluster.disconnect(cluster.workers[f"b-{i}"].client_id),
+        )
     cluster.later(0.002, lambda: cluster.disconnect(0, "agent/b"))
     assert gone(cluster, "b-0") < SOON
     assert cluster.members == ["a-0", "c-0"]
@@ -214,7 +223,9 @@ def test_death_is_detected_when_agent_reports_older_incarnation() -> None:
 def test_inferred_deaths_close_in_time_are_batched() -> None:
     cluster = ring_of(*(f"{n}-0" for n in "abcdef"))
     for delay, name in ((0.0, "b-0"), (0.06, "d-0"), (0.12, "e-0")):
-        cluster.later(delay, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", False))
+        cluster.later(
+            delay, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", False)
+        )
         cluster.later(delay + 0.5, lambda name=name: stuck(cluster, name, "T stopped"))
     cluster.run(4.0)
     assert len(cluster.worlds) == 2
@@ -247,11 +258,15 @@ def test_evidence_text_is_bounded_in_large_ring() -> None:
     cluster.until(lambda: len(cluster.members) == size - lost, 10.0)
     waits = [e.detail for e in cluster.world.evidence if e.source == "progress"]
     assert waits
-    assert all(f"and {size - lost - 4} more for " in detail and len(detail) < 100 for detail in waits)
+    assert all(
+        f"and {size - lost - 4} more for " in detail and len(detail) < 100 for detail in waits
+    )
 
 
 def test_eviction_on_inconclusive_evidence_has_publish_deadline() -> None:
-    """Inconclusive evidence can be retracted during a broker outage, while conclusive evidence stays valid."""
+    """Inconclusive evidence can be retracted during a broker outage, while conclusive evidence
+    stays valid.
+    """
     for silent in (True, False):
         cluster = ring_of("a-0", "b-0", "c-0")
         cluster.drop_publications = True

@@ -1,4 +1,6 @@
-"""Tests that an exiting worker is evicted immediately and that its later exit is counted only once."""
+"""Tests that an exiting worker is evicted immediately and that its later exit is counted only
+once.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,10 @@ def test_exiting_worker_is_evicted_without_second_change_on_exit() -> None:
     cluster.dies("b-0", exit_after=1.0)
     assert cluster.until(lambda: "b-0" not in cluster.members) < SOON
     assert [(e.source, e.certain) for e in cluster.world.evidence] == [("dying", True)]
-    assert cluster.world.reason == f"b-0 died: process {cluster.workers['b-0'].pid} is exiting; 2 workers continue"
+    assert (
+        cluster.world.reason
+        == f"b-0 died: process {cluster.workers['b-0'].pid} is exiting; 2 workers continue"
+    )
     cluster.run(5.0)
     assert len(cluster.worlds) == 2
 
@@ -44,7 +49,10 @@ def test_death_of_all_workers_of_node_waits_for_further_deaths() -> None:
     cluster = ring_of("a-0", "a-1", "b-0", "b-1", "c-0")
     cluster.dies("a-0", others=("a-1",))
     cluster.later(0.015, lambda: cluster.dies("b-0", others=("b-1",)))
-    assert cluster.until(lambda: cluster.members == ["c-0"], 1.0) < 0.015 + BURST + 2 * BURST_EACH + SOON
+    assert (
+        cluster.until(lambda: cluster.members == ["c-0"], 1.0)
+        < 0.015 + BURST + 2 * BURST_EACH + SOON
+    )
     assert len(cluster.worlds) == 2
 
 
@@ -68,9 +76,13 @@ def test_late_death_report_does_not_evict_successor() -> None:
     assert cluster.members == ["a-0", "a-1", "b-0"]
     proc = cluster.workers["a-0"]
     fields = {"worker": "a-0", "incarnation": proc.incarnation, "node": "a", "pid": proc.pid}
-    cluster.publish(WorkerDying(**fields, others={"a-1": old, "b-0": cluster.workers["b-0"].pid, "c-0": 1}))
+    cluster.publish(
+        WorkerDying(**fields, others={"a-1": old, "b-0": cluster.workers["b-0"].pid, "c-0": 1})
+    )
     cluster.run(1.0)
-    assert cluster.members == ["a-1", "b-0"], "an agent's report must not evict a worker of another node"
+    assert cluster.members == ["a-1", "b-0"], (
+        "an agent's report must not evict a worker of another node"
+    )
 
 
 def test_two_deaths_do_not_wait_long_for_third() -> None:
@@ -93,7 +105,10 @@ def test_early_death_report_does_not_change_restart_count(exit_after: float) -> 
         assert cluster.world.restarts == 1
         (failure,) = cluster.services[0].view.log_state.failures
         assert (failure.worker, failure.text) == ("b-0", "signal 9")
-    assert clusters[0].services[0].view.log_state.restarts == clusters[1].services[0].view.log_state.restarts
+    assert (
+        clusters[0].services[0].view.log_state.restarts
+        == clusters[1].services[0].view.log_state.restarts
+    )
 
 
 def test_exit_counts_against_restart_budget() -> None:
@@ -167,7 +182,9 @@ def test_job_pauses_and_resumes_when_all_workers_die() -> None:
 
 
 def test_death_report_matches_worker_that_rejoined_with_new_incarnation() -> None:
-    """The agent may still identify the process by the incarnation number that it was started with."""
+    """The agent may still identify the process by the incarnation number that it was started
+    with.
+    """
     cluster = ring_of("a-0", "b-0")
     proc = cluster.workers["b-0"]
     cluster.reregister("b-0", incarnation=2)

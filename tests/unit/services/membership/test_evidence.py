@@ -1,4 +1,6 @@
-"""Tests for the kinds of failure evidence and for the rule that combines them into proof of death."""
+"""Tests for the kinds of failure evidence and for the rule that combines them into proof of
+death.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,10 @@ def test_two_kinds_are_proof_only_from_different_channels(one: str, two: str) ->
 
 def test_disconnect_and_missed_heartbeats_are_not_independent() -> None:
     assert not is_conclusive(
-        [make_evidence("disconnect", "w", "broker", ""), make_evidence("heartbeat", "w", "membership", "")]
+        [
+            make_evidence("disconnect", "w", "broker", ""),
+            make_evidence("heartbeat", "w", "membership", ""),
+        ]
     )
 
 

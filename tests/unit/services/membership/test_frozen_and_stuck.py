@@ -22,7 +22,11 @@ def gone(cluster: FakeCluster, worker: str) -> float:
 
 def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
     proc = cluster.workers[worker]
-    cluster.publish(WorkerStuck(worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5))
+    cluster.publish(
+        WorkerStuck(
+            worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5
+        )
+    )
 
 
 def test_frozen_worker_is_evicted_within_two_seconds() -> None:
@@ -60,7 +64,9 @@ def test_missed_heartbeats_alone_do_not_evict() -> None:
 
 
 def test_disconnect_with_missed_heartbeats_does_not_evict() -> None:
-    """A worker that has only lost its broker connection keeps training, because the ring does not use the broker."""
+    """A worker that has only lost its broker connection keeps training, because the ring does not
+    use the broker.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.disconnect(cluster.workers["b-0"].client_id)
@@ -88,7 +94,9 @@ def test_probe_timeout_does_not_evict_while_heartbeats_arrive() -> None:
 
 
 def test_frozen_node_is_detected_by_waiting_peers() -> None:
-    """When an agent and its worker freeze together, nothing reports it and the kernel still accepts connections."""
+    """When an agent and its worker freeze together, nothing reports it and the kernel still accepts
+    connections.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.nodes["b"] = False
     cluster.workers["b-0"].sends_heartbeats = False
@@ -108,7 +116,9 @@ def test_unresponsive_worker_is_not_blamed_while_another_is_computing() -> None:
 
 
 def test_worker_holding_gil_is_not_evicted() -> None:
-    """The worker misses heartbeats and blocks its peers, but its agent is responsive and reports no problem."""
+    """The worker misses heartbeats and blocks its peers, but its agent is responsive and reports no
+    problem.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
@@ -131,14 +141,25 @@ def test_long_step_on_disconnected_node_does_not_evict() -> None:
 @pytest.mark.parametrize("limit", [2.0, 20.0, 60.0])
 @pytest.mark.parametrize(
     ("phase", "others", "ahead"),
-    [("compute", "reduce", 0), ("user", "reduce", 1), ("evaluate", "reduce", 1), ("user", "finish", 1)],
+    [
+        ("compute", "reduce", 0),
+        ("user", "reduce", 1),
+        ("evaluate", "reduce", 1),
+        ("user", "finish", 1),
+    ],
 )
-def test_hung_worker_is_evicted_after_stuck_after_timeout(limit: float, phase: str, others: str, ahead: int) -> None:
+def test_hung_worker_is_evicted_after_stuck_after_timeout(
+    limit: float, phase: str, others: str, ahead: int
+) -> None:
     """A worker can hang within a step, or between steps where scripts save and evaluate."""
     cluster = ring_of("a-0", "b-0", "c-0", stuck_after=limit)
     begin = cluster.now
     for name in ("a-0", "c-0"):
-        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = others, 7 + ahead, 0.0
+        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = (
+            others,
+            7 + ahead,
+            0.0,
+        )
     proc = cluster.workers["b-0"]
     proc.step, proc.phase, proc.in_phase = 7, phase, 0.0
     cluster.until(lambda: "b-0" not in cluster.members, limit + 10)
@@ -151,7 +172,11 @@ def test_hang_is_detected_while_planned_change_is_pending() -> None:
     cluster = ring_of("a-0", "b-0", "c-0", stuck_after=5.0)
     cluster.ring = cluster.world.generation
     for name in ("a-0", "c-0"):
-        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = "reduce", 7, 0.0
+        cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = (
+            "reduce",
+            7,
+            0.0,
+        )
     cluster.workers["b-0"].step, cluster.workers["b-0"].in_phase = 7, 0.0
     for name in ("d-0", "e-0"):
         cluster.register(name)

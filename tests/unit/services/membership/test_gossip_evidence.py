@@ -25,7 +25,8 @@ def lose_hosts(cluster: FakeCluster, *nodes: str) -> None:
     for node in nodes:
         cluster.nodes[node] = False
         cluster.workers[f"{node}-0"].sends_heartbeats = False
-        cluster.workers[f"{node}-0"].probe_result = "open"  # Keep TCP probes from deciding the outcome.
+        # Keep TCP probes from deciding the outcome.
+        cluster.workers[f"{node}-0"].probe_result = "open"
 
 
 def report_unreachable(cluster: FakeCluster, *nodes: str, observers_of: int = 99) -> None:
@@ -41,7 +42,8 @@ def test_gossip_reports_with_missed_heartbeats_evict_node() -> None:
     lose_hosts(cluster, "c")
     report_unreachable(cluster, "c")
     took = cluster.until(lambda: "c-0" not in cluster.members, 10.0)
-    assert 0.5 < took < 1.2  # Missed heartbeats alone would count only after 1.3 s and would not be sufficient.
+    # Missed heartbeats alone would count only after 1.3 s and would not be sufficient.
+    assert 0.5 < took < 1.2
     assert {e.source for e in cluster.world.evidence} == {"gossip", "heartbeat"}
     assert "node c is unreachable from" in " ".join(e.detail for e in cluster.world.evidence)
 
@@ -90,7 +92,9 @@ def test_reports_from_too_few_or_unhealthy_observers_are_ignored() -> None:
 
 
 def test_healthy_observers_suffice_when_unhealthy_ones_abstain() -> None:
-    """In a mass failure, some survivors lose most of their subjects, consider themselves unhealthy and abstain."""
+    """In a mass failure, some survivors lose most of their subjects, consider themselves unhealthy
+    and abstain.
+    """
     cluster = ring()
     lose_hosts(cluster, "c")
     report_unreachable(cluster, "c", observers_of=3)
@@ -167,7 +171,9 @@ def test_restarted_service_reaches_same_verdict() -> None:
 
 @pytest.mark.parametrize("later", [0.0, 0.03, 0.06, 0.09])
 def test_eviction_happens_when_due_and_not_at_next_tick(later: float) -> None:
-    """Heartbeats count as missed after 0.85 s, and the service acts once the evidence has been stable for 0.1 s."""
+    """Heartbeats count as missed after 0.85 s, and the service acts once the evidence has been
+    stable for 0.1 s.
+    """
     cluster = ring()
     cluster.run(later)
     lose_hosts(cluster, "c")

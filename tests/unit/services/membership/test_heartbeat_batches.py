@@ -1,4 +1,6 @@
-"""Membership applies heartbeats in batches, so that the cost of one heartbeat does not grow with the job."""
+"""Membership applies heartbeats in batches, so that the cost of one heartbeat does not grow with
+the job.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,18 @@ def test_observations_are_copied_once_per_batch() -> None:
 
 
 def test_tick_applies_pending_heartbeats_with_their_times_of_receipt() -> None:
-    view = decide(MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)).state
+    view = decide(
+        MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)
+    ).state
     view = decide(view, ReducerInput("job", Tick(), 1.1)).state
     assert view.local.streams[node_key("a")].last_received == 1.0
     assert view.pending_heartbeats == ()
 
 
 def test_changed_reachability_report_is_applied_immediately() -> None:
-    decision = decide(MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0))
+    decision = decide(
+        MembershipState("job", "m0"),
+        ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0),
+    )
     assert decision.state.local.reports == {"a": (1.0, ("b",))}
     assert decision.wake is not None

@@ -44,7 +44,9 @@ KINDS = [
 ]
 Action = tuple[str, int, float]
 ACTIONS = st.lists(
-    st.tuples(st.sampled_from(KINDS), st.integers(0, len(NAMES) - 1), st.sampled_from(PAUSES)), min_size=1, max_size=30
+    st.tuples(st.sampled_from(KINDS), st.integers(0, len(NAMES) - 1), st.sampled_from(PAUSES)),
+    min_size=1,
+    max_size=30,
 )
 
 # The explain phase is disabled because it traces every line and takes minutes.
@@ -56,7 +58,14 @@ FEW = settings(
 )
 
 
-def play(services: int, actions: list[Action], min_nodes: int, max_nodes: int, spares: int, lag: float = 0.0) -> None:
+def play(
+    services: int,
+    actions: list[Action],
+    min_nodes: int,
+    max_nodes: int,
+    spares: int,
+    lag: float = 0.0,
+) -> None:
     injector = FaultInjector(services, min(min_nodes, max_nodes), max_nodes, spares, lag)
     for action, index, pause in actions:
         injector.act(action, index)
@@ -89,12 +98,19 @@ def test_invariants_hold_under_random_faults(
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_invariants_hold_in_many_seeded_histories() -> None:
-    """REKNIT_HISTORIES sets the number of histories and REKNIT_SEED the first seed. A failure reports its seed."""
-    begin, count = int(os.environ.get("REKNIT_SEED", "0")), int(os.environ.get("REKNIT_HISTORIES", "40"))
+    """REKNIT_HISTORIES sets the number of histories and REKNIT_SEED the first seed.
+
+    A failure reports its seed.
+    """
+    begin, count = (
+        int(os.environ.get("REKNIT_SEED", "0")),
+        int(os.environ.get("REKNIT_HISTORIES", "40")),
+    )
     for seed in range(begin, begin + count):
         rng = random.Random(seed)
         actions = [
-            (rng.choice(KINDS), rng.randrange(len(NAMES)), rng.choice(PAUSES)) for _ in range(rng.randint(1, 40))
+            (rng.choice(KINDS), rng.randrange(len(NAMES)), rng.choice(PAUSES))
+            for _ in range(rng.randint(1, 40))
         ]
         try:
             numbers = [rng.randint(*span) for span in ((1, 3), (1, 3), (1, 4), (0, 2))]

@@ -51,7 +51,9 @@ def test_membership_changes_continue_after_log_loss() -> None:
     before = cluster.world
     lose_log(cluster, "abc")
     cluster.run(5.0)
-    assert cluster.world.generation == before.generation, "the log loss must not cause a membership change"
+    assert cluster.world.generation == before.generation, (
+        "the log loss must not cause a membership change"
+    )
     cluster.kill("b-0")
     cluster.run(3.0)
     assert sorted(cluster.members) == ["a-0", "c-0"]
@@ -59,4 +61,6 @@ def test_membership_changes_continue_after_log_loss() -> None:
     assert cluster.world.first_generation == before.generation
     cluster.register("b-0", incarnation=2)
     cluster.run(5.0)
-    assert sorted(cluster.members) == ["a-0", "b-0", "c-0"], "a new worker must be able to join the survivors"
+    assert sorted(cluster.members) == ["a-0", "b-0", "c-0"], (
+        "a new worker must be able to join the survivors"
+    )

@@ -1,4 +1,6 @@
-"""Tests that the membership service does not evict workers when the service itself is disconnected or paused."""
+"""Tests that the membership service does not evict workers when the service itself is disconnected
+or paused.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def test_broker_outage_evicts_no_worker(seconds: float) -> None:
 
 @pytest.mark.parametrize("seconds", [1.0, 10.0])
 def test_slowly_reconnecting_workers_are_not_evicted(seconds: float) -> None:
-    """Workers reconnect one by one over several seconds while their peers wait in the all-reduce."""
+    """Workers reconnect one by one over several seconds while their peers wait in the
+    all-reduce.
+    """
     cluster = four_node_cluster()
     cluster.broker_down = True
     for proc in cluster.workers.values():
@@ -42,7 +46,9 @@ def test_slowly_reconnecting_workers_are_not_evicted(seconds: float) -> None:
     cluster.broker_down = False
     for i, name in enumerate(NAMES):
         cluster.workers[name].sends_heartbeats = False
-        cluster.later(0.3 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True))
+        cluster.later(
+            0.3 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True)
+        )
     cluster.run(15.0)
     assert len(cluster.worlds) == 1
 
@@ -61,7 +67,9 @@ def test_mass_disconnect_triggers_probes_but_no_eviction() -> None:
 
 @pytest.mark.parametrize("back_after", [3.0, 20.0])
 def test_isolated_control_plane_evicts_no_worker(back_after: float) -> None:
-    """Disconnects and probe timeouts for all workers indicate that the control plane itself is partitioned."""
+    """Disconnects and probe timeouts for all workers indicate that the control plane itself is
+    partitioned.
+    """
     cluster = four_node_cluster()
     cluster.broker_down = True
     for proc in cluster.workers.values():
@@ -74,7 +82,9 @@ def test_isolated_control_plane_evicts_no_worker(back_after: float) -> None:
     cluster.broker_down = False
     for i, (name, proc) in enumerate(cluster.workers.items()):
         proc.probe_result, proc.sends_heartbeats = "open", False
-        cluster.later(0.1 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True))
+        cluster.later(
+            0.1 * i, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", True)
+        )
     cluster.run(10.0)
     assert len(cluster.worlds) == 1
 
@@ -135,7 +145,11 @@ def test_worker_frozen_during_outage_is_evicted_afterward() -> None:
     cluster.broker_down = True
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.later(
-        0.5, lambda: cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped")) and None
+        0.5,
+        lambda: (
+            cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped"))
+            and None
+        ),
     )
     cluster.run(5.0)
     cluster.broker_down = False
@@ -143,7 +157,9 @@ def test_worker_frozen_during_outage_is_evicted_afterward() -> None:
 
 
 def test_pause_of_service_process_evicts_no_worker() -> None:
-    """After a 20 s pause, the service's first input is a tick that is far ahead of every worker's last heartbeat."""
+    """After a 20 s pause, the service's first input is a tick that is far ahead of every worker's
+    last heartbeat.
+    """
     cluster = four_node_cluster()
     for proc in cluster.workers.values():
         proc.phase = "reduce"

@@ -53,7 +53,9 @@ def test_anchoring_resets_phi_without_recording_interval() -> None:
     assert window.phi(later) == MAX_PHI
     assert window.restart_timeout(later).phi(later) < 1
     assert window.restart_timeout(later).intervals == window.intervals
-    assert window.restart_timeout(later).last_received == window.last, "anchoring must not count as a heartbeat"
+    assert window.restart_timeout(later).last_received == window.last, (
+        "anchoring must not count as a heartbeat"
+    )
 
 
 def test_expected_interval_is_used_without_history() -> None:
@@ -70,7 +72,12 @@ def test_phi_is_monotonic_and_finite(intervals: list[float], one: float, two: fl
     for interval in intervals:
         window = window.with_heartbeat(window.last + interval)
     low, high = sorted((one, two))
-    assert 0.0 <= window.phi(window.last + low) <= window.phi(window.last + high) + 1e-9 <= MAX_PHI + 1e-9
+    assert (
+        0.0
+        <= window.phi(window.last + low)
+        <= window.phi(window.last + high) + 1e-9
+        <= MAX_PHI + 1e-9
+    )
 
 
 @pytest.mark.parametrize("step", [-5.0, -0.001])

@@ -1,8 +1,8 @@
 """Golden-file tests of the membership service, with the scenarios in `scenarios/*.txt`.
 
-Each block of a file has commands, a `----` line and the expected output. Blank lines separate blocks, and `#` starts a
-comment. Times are seconds since the start of the block. To regenerate the output, run `REWRITE=1 pytest
-tests/unit/services/membership/test_scenarios.py` and review the diff.
+Each block of a file has commands, a `----` line and the expected output. Blank lines separate
+blocks, and `#` starts a comment. Times are seconds since the start of the block. To regenerate the
+output, run `REWRITE=1 pytest tests/unit/services/membership/test_scenarios.py` and review the diff.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
 class ScenarioRunner:
-    """Runs scenario commands on a fake cluster and records the decisions of the membership service."""
+    """Runs scenario commands on a fake cluster and records the decisions of the membership
+    service.
+    """
 
     def __init__(self) -> None:
         self.cluster = FakeCluster(submit=False)
@@ -66,8 +68,12 @@ class ScenarioRunner:
             "broken": lambda names, _: [self.cluster.broken(*n.split(">")) for n in names] and None,
             "leaving": lambda names, _: [self.cluster.leaving(n) for n in names] and None,
             "idle": lambda names, _: [self.cluster.idle(n) for n in names] and None,
-            "finished": lambda names, o: [self.cluster.finished(n, int(o.get("step", 10))) for n in names] and None,
-            "failed": lambda names, o: self.cluster.failed(names[0], o["error"], int(o.get("step", 0))),
+            "finished": lambda names, o: (
+                [self.cluster.finished(n, int(o.get("step", 10))) for n in names] and None
+            ),
+            "failed": lambda names, o: self.cluster.failed(
+                names[0], o["error"], int(o.get("step", 0))
+            ),
             "committed": lambda names, _: self.cluster.committed(int(names[0])),
             "drain": lambda names, _: self.cluster.drain(names[0]),
             "scale": lambda names, _: self.cluster.scale(int(names[0])),
@@ -75,14 +81,18 @@ class ScenarioRunner:
             "node-left": lambda names, _: self.cluster.node_left(names[0]),
             "broker-away": lambda _n, _o: setattr(self.cluster, "broker_down", True),
             "broker-back": lambda _n, _o: setattr(self.cluster, "broker_down", False),
-            "second-service": lambda _n, _o: self.cluster.services.append(FakeService(MembershipState("job", "m1"))),
+            "second-service": lambda _n, _o: self.cluster.services.append(
+                FakeService(MembershipState("job", "m1"))
+            ),
             "restart-service": self.restart_service,
             "run": lambda names, _: self.cluster.run(float(names[0].rstrip("s"))),
         }
         handlers[name](names, options)
 
     def submit(self, names: list[str], options: dict[str, str]) -> None:
-        numbers = {k: float(v) if k in ("last_call", "stuck_after") else int(v) for k, v in options.items()}
+        numbers = {
+            k: float(v) if k in ("last_call", "stuck_after") else int(v) for k, v in options.items()
+        }
         self.cluster.submit(names[0] if names else "run1", **numbers)
 
     def register(self, names: list[str], options: dict[str, str]) -> None:
@@ -119,7 +129,9 @@ class ScenarioRunner:
 
     def stuck(self, name: str, state: str) -> None:
         proc = self.cluster.workers[name]
-        self.cluster.publish(WorkerStuck(worker=name, incarnation=proc.incarnation, node=proc.node, state=state))
+        self.cluster.publish(
+            WorkerStuck(worker=name, incarnation=proc.incarnation, node=proc.node, state=state)
+        )
 
     def restart_service(self, _names: list[str], _options: dict[str, str]) -> None:
         view = self.cluster.replay()
@@ -128,14 +140,26 @@ class ScenarioRunner:
 
 
 def format_event(event: Event) -> str:
-    """Format a decision of the membership service as one line. Return an empty string for other events."""
+    """Format a decision of the membership service as one line.
+
+    Return an empty string for other events.
+    """
     match event:
         case WorldChanged():
-            ring = " ".join(m.worker if m.role == "active" else f"({m.worker})" for m in event.members)
-            more = "".join(f" {name}={value}" for name in ("leaving", "restarts") if (value := getattr(event, name)))
+            ring = " ".join(
+                m.worker if m.role == "active" else f"({m.worker})" for m in event.members
+            )
+            more = "".join(
+                f" {name}={value}"
+                for name in ("leaving", "restarts")
+                if (value := getattr(event, name))
+            )
             awaiting = f" awaiting {event.awaiting}" if event.awaiting else ""
             planned = " planned" if event.planned else ""
-            return f"world {event.generation} {event.status}{planned} [{ring}]{more}{awaiting}: {event.reason}"
+            return (
+                f"world {event.generation} {event.status}{planned} [{ring}]{more}{awaiting}: "
+                f"{event.reason}"
+            )
         case TargetsSet():
             return f"targets {event.targets}: {event.reason}"
         case WorkerRefused():
@@ -154,7 +178,9 @@ def play(text: str) -> str:
         end = lines.index("----") if "----" in lines else len(lines)
         commands = lines[:end]
         executable = [c for c in commands if c and not c.startswith("#")]
-        blocks.append("\n".join([*commands, "----", *runner.block(executable)]) if executable else block)
+        blocks.append(
+            "\n".join([*commands, "----", *runner.block(executable)]) if executable else block
+        )
     return "\n\n".join(blocks) + "\n"
 
 
@@ -164,7 +190,9 @@ def test_scenario(path: Path) -> None:
     actual = play(expected)
     if os.environ.get("REWRITE"):
         path.write_text(actual)
-    assert actual == expected, f"{path.name} differs from the actual output; run with REWRITE=1 to regenerate it"
+    assert actual == expected, (
+        f"{path.name} differs from the actual output; run with REWRITE=1 to regenerate it"
+    )
 
 
 def test_scenario_files_exist() -> None:

@@ -9,7 +9,9 @@ from reknit.services.membership import tracing
 from reknit.services.membership.state import LocalObservations, LogState
 
 MEMBERS = tuple(Member(worker=w, incarnation=1, node=w, pid=1, address="h:1") for w in "abc")
-BREAK = RingBroken(worker="a", incarnation=1, generation=1, step=3, peer="b", side="next", error="reset")
+BREAK = RingBroken(
+    worker="a", incarnation=1, generation=1, step=3, peer="b", side="next", error="reset"
+)
 HEALTHY = LogState(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
 BROKEN = LogState(world=HEALTHY.world, breaks=(BREAK,))
 
@@ -24,7 +26,13 @@ def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
     [
         (HEALTHY, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
         (BROKEN, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
-        (HEALTHY, world(status="paused", removed=("a", "b", "c")), {"a", "b", "c"}, "worker.died", "why"),
+        (
+            HEALTHY,
+            world(status="paused", removed=("a", "b", "c")),
+            {"a", "b", "c"},
+            "worker.died",
+            "why",
+        ),
         (HEALTHY, world("a", "b", removed=("c",)), set(), "worker.left", ""),
         (BROKEN, world("a", "b", "c"), set(), "ring.broken", "why"),
         (BROKEN, world("a", "b", removed=("c",), partitioned=("c",)), set(), "ring.split", "why"),
@@ -35,16 +43,22 @@ def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
 def test_membership_change_starts_trace_named_after_cause(
     log_state: LogState, after: WorldChanged, dead: set[str], name: str, error: str
 ) -> None:
-    trace, trace_start = tracing.trace_for_change(log_state, LocalObservations(), after, frozenset(dead))
+    trace, trace_start = tracing.trace_for_change(
+        log_state, LocalObservations(), after, frozenset(dead)
+    )
     assert trace_start is not None
     assert (trace, trace_start.name, trace_start.error) == ("", name, error)
 
 
 def test_join_continues_worker_trace_unless_worker_died() -> None:
     terms = Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
-    registration = WorkerRegistered(worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms)
+    registration = WorkerRegistered(
+        worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms
+    )
     local = tracing.record_trace_cause(HEALTHY, LocalObservations(), registration, "its trace", 5.0)
-    assert tracing.trace_for_change(HEALTHY, local, world("a", "b", "c", added=("c",)), frozenset()) == (
+    assert tracing.trace_for_change(
+        HEALTHY, local, world("a", "b", "c", added=("c",)), frozenset()
+    ) == (
         "its trace",
         None,
     )
@@ -54,7 +68,9 @@ def test_join_continues_worker_trace_unless_worker_died() -> None:
     assert trace == ""
     assert trace_start is not None
     # The join trace is kept until the worker is part of a running membership.
-    assert tracing.reset(local, world("a", "b", "c", status="paused")).join_traces == local.join_traces
+    assert (
+        tracing.reset(local, world("a", "b", "c", status="paused")).join_traces == local.join_traces
+    )
     assert tracing.reset(local, world("a", "b", "c")).join_traces == {}
 
 
@@ -70,7 +86,11 @@ def test_paused_membership_starts_no_trace() -> None:
 def test_trace_starts_at_earliest_recent_evidence() -> None:
     def note_exit(local: LocalObservations, wall: float) -> LocalObservations:
         return tracing.record_trace_cause(
-            HEALTHY, local, WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9), "", wall
+            HEALTHY,
+            local,
+            WorkerExited(worker="c", incarnation=1, node="c", pid=1, code=-9),
+            "",
+            wall,
         )
 
     local = note_exit(
@@ -80,4 +100,6 @@ def test_trace_starts_at_earliest_recent_evidence() -> None:
     assert note_exit(local, 1000.5).since == 1000.0
     assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).since == 1011.0
     unknown = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
-    assert tracing.record_trace_cause(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0
+    assert (
+        tracing.record_trace_cause(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0
+    )

@@ -1,4 +1,6 @@
-"""Tests for the alert lifecycle: numbering, flap damping and deduplication across monitor restarts."""
+"""Tests for the alert lifecycle: numbering, flap damping and deduplication across monitor
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,13 @@ from hypothesis import strategies as st
 from reknit.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
 from reknit.job.status.alerts import AlertType, with_alert
 from reknit.job.status.status import Status
-from reknit.services.monitor.alerting import Finding, PendingAlerts, alert_id, clear_delay, reconcile
+from reknit.services.monitor.alerting import (
+    Finding,
+    PendingAlerts,
+    alert_id,
+    clear_delay,
+    reconcile,
+)
 from support.services.history import random_history
 from support.services.watched import MonitoredJob, fresh
 
@@ -27,7 +35,12 @@ def test_alert_number_increments_per_incident() -> None:
         job.publish(stuck("T stopped"), stuck("R running"))
         job.tick(1)
     alerts = job.events(Alert)
-    assert [(a.state, a.number) for a in alerts] == [("raised", 1), ("cleared", 1), ("raised", 2), ("cleared", 2)]
+    assert [(a.state, a.number) for a in alerts] == [
+        ("raised", 1),
+        ("cleared", 1),
+        ("raised", 2),
+        ("cleared", 2),
+    ]
     assert alert_id("j", alerts[0]) == "alert/j/worker-stuck/w2-0/1/raised"
 
 
@@ -38,7 +51,10 @@ def test_persistent_condition_is_raised_and_cleared_once() -> None:
     job.publish(stuck("T stopped"))
     job.advance(600, steps=1)
     job.publish(stuck("R running"))
-    assert [(a.alert, a.state) for a in job.events(Alert)] == [("worker-stuck", "raised"), ("worker-stuck", "cleared")]
+    assert [(a.alert, a.state) for a in job.events(Alert)] == [
+        ("worker-stuck", "raised"),
+        ("worker-stuck", "cleared"),
+    ]
 
 
 def test_flapping_condition_is_damped() -> None:
@@ -51,7 +67,14 @@ def test_flapping_condition_is_damped() -> None:
     assert len(job.events(Alert)) < 12
     job.advance(320)
     assert job.events(Alert)[-1].state == "cleared"
-    assert [clear_delay((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [0.0, 0.0, 0.0, 10.0, 20.0, 300.0]
+    assert [clear_delay((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [
+        0.0,
+        0.0,
+        0.0,
+        10.0,
+        20.0,
+        300.0,
+    ]
 
 
 def test_alert_is_not_duplicated_when_monitor_restarts() -> None:
@@ -95,7 +118,9 @@ def test_unpublished_alert_is_retried_with_same_id() -> None:
 def test_notifications_are_not_sent_during_replay() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.publish(stuck("T stopped"))
-    assert [(n.alert.alert, n.id) for n in job.done] == [("worker-stuck", "alert/j/worker-stuck/w2-0/1/raised")]
+    assert [(n.alert.alert, n.id) for n in job.done] == [
+        ("worker-stuck", "alert/j/worker-stuck/w2-0/1/raised")
+    ]
     job.restart_monitor()
     job.tick(5)
     assert len(job.done) == 1
@@ -111,7 +136,9 @@ def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int
     for event in random_history(seed).events:
         job.publish(event)
         if isinstance(event, WorkerCaughtUp) and rng.random() < 0.3:
-            job.publish(WorkerExited(worker=event.worker, incarnation=event.incarnation, node="n", pid=1))
+            job.publish(
+                WorkerExited(worker=event.worker, incarnation=event.incarnation, node="n", pid=1)
+            )
         job.tick(0.5)
         if rng.random() < 0.1:
             job.restart_monitor()
@@ -139,7 +166,9 @@ def _plain(status: object, times: dict[str, object]) -> object:
     plain = {f.name: getattr(status, f.name) for f in dataclasses.fields(status)} | times
     plain["workers"] = {n: dataclasses.replace(w, since=0.0) for n, w in plain["workers"].items()}
     plain["saving"] = dataclasses.replace(plain["saving"], at=None)
-    return msgspec.to_builtins({k: v for k, v in plain.items() if k not in ("alerts", "numbers")}) | {
+    return msgspec.to_builtins(
+        {k: v for k, v in plain.items() if k not in ("alerts", "numbers")}
+    ) | {
         "alerts": {repr(k): v for k, v in plain["alerts"].items()},
         "numbers": {repr(k): v for k, v in plain["numbers"].items()},
     }
@@ -166,6 +195,13 @@ def test_variant_supersedes_earlier_variant_until_it_clears() -> None:
 
 
 def test_alert_is_cleared_when_its_name_is_unknown() -> None:
-    alert = Alert(alert="removed-rule", subject="j", state="raised", severity="warning", reason="old", number=1)
+    alert = Alert(
+        alert="removed-rule",
+        subject="j",
+        state="raised",
+        severity="warning",
+        reason="old",
+        number=1,
+    )
     _, (publication,) = reconcile(PendingAlerts(), with_alert(Status("j"), alert, 0.0), [], (), 1.0)
     assert publication.id == "alert/j/removed-rule/j/1/cleared"

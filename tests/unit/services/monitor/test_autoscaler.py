@@ -1,4 +1,6 @@
-"""Tests for the autoscaler: the step time model, scaling goals and simulated load in virtual time."""
+"""Tests for the autoscaler: the step time model, scaling goals and simulated load in virtual
+time.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +30,21 @@ from reknit.events import (
     WorkerExited,
     WorkerLeaving,
 )
-from reknit.services.monitor.scaling_policy import Bounds, StepTimeModel, choose, max_slots_per_worker
+from reknit.services.monitor.scaling_policy import (
+    Bounds,
+    StepTimeModel,
+    choose,
+    max_slots_per_worker,
+)
 from support.services.history import member
 from support.services.watched import MonitoredJob
 
 HOUR = 3600.0
 
 
-def speed(slots: int = 8, slot: float = 0.1, rest: float = 0.02, measured: int = 2) -> StepTimeModel:
+def speed(
+    slots: int = 8, slot: float = 0.1, rest: float = 0.02, measured: int = 2
+) -> StepTimeModel:
     return StepTimeModel(slots, slot, {measured: (rest, 0.0)})
 
 
@@ -90,7 +99,15 @@ def test_choose_returns_none_without_measurements() -> None:
     left=st.integers(1, 10**6),
 )
 def test_choice_is_within_bounds_and_stable(
-    slots: int, slot: float, rest: float, now: int, least: int, most: int, share: float, kind: Any, left: int
+    slots: int,
+    slot: float,
+    rest: float,
+    now: int,
+    least: int,
+    most: int,
+    share: float,
+    kind: Any,
+    left: int,
 ) -> None:
     """Applying a recommendation does not immediately produce a different recommendation."""
     goal = Goal(kind, share if kind == "efficiency" else 2e9 + share * 1e6)
@@ -121,7 +138,9 @@ def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
     assert parse(text_of(goal)) == goal
 
 
-@pytest.mark.parametrize("text", ["fast", "efficiency=2", "deadline", "deadline=soon", "max=0", "min=4,max=2", "act=1"])
+@pytest.mark.parametrize(
+    "text", ["fast", "efficiency=2", "deadline", "deadline=soon", "max=0", "min=4,max=2", "act=1"]
+)
 def test_invalid_goal_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
         parse(text)
@@ -135,12 +154,14 @@ def test_absolute_deadline_is_independent_of_start_time() -> None:
 
 
 class Cluster(MonitoredJob):
-    """A simulated cluster with two CPUs per node that applies scaling recommendations after a delay.
+    """A simulated cluster with two CPUs per node that applies scaling recommendations after a
+    delay.
 
     Virtual time advances in increments of ten seconds.
 
     Attributes:
-        rest: Time per step that is not spent computing micro-batches, in seconds. Tests vary it to simulate load.
+        rest: Time per step that is not spent computing micro-batches, in seconds. Tests vary it to
+            simulate load.
     """
 
     STEP = 10.0
@@ -160,7 +181,9 @@ class Cluster(MonitoredJob):
 
     def join(self, node: str) -> None:
         self.nodes_up.append(node)
-        self.publish(AgentJoined(node=node, run="r1", host=node, pid=1, nproc=1, capacity=self.capacity))
+        self.publish(
+            AgentJoined(node=node, run="r1", host=node, pid=1, nproc=1, capacity=self.capacity)
+        )
 
     def advance_hours(self, hours: float) -> None:
         end = self.now + hours * HOUR
@@ -176,7 +199,11 @@ class Cluster(MonitoredJob):
         slots = max_slots_per_worker(4, len(self.workers))
         for worker in self.workers:
             slot = 0.1 * self.rng.uniform(0.9, 1.1)
-            more = {"compute_seconds": slot, "step_seconds": slots * 0.1 + self.rest, "slots": slots}
+            more = {
+                "compute_seconds": slot,
+                "step_seconds": slots * 0.1 + self.rest,
+                "slots": slots,
+            }
             self.heartbeat(self._heartbeat(worker, more))
         for node in self.nodes_up:
             self.heartbeat(NodeHeartbeat(node=node, memory_free=self.free))
@@ -196,23 +223,34 @@ class Cluster(MonitoredJob):
         new = [w for w in self.names[:workers] if w not in self.workers]
         gone = tuple(w for w in self.workers if w not in self.names[:workers])
         for worker in gone:
-            self.publish(WorkerLeaving(worker=worker, incarnation=self.incarnations[worker], idle=True))
+            self.publish(
+                WorkerLeaving(worker=worker, incarnation=self.incarnations[worker], idle=True)
+            )
         self.change(*self.names[:workers], removed=gone, planned=True)
         for worker in gone:
             self.publish(self._exited(worker))
             self.incarnations[worker] += 1
         for worker in new:
             incarnation = self.incarnations[worker]
-            self.publish(WorkerCaughtUp(worker=worker, incarnation=incarnation, generation=self.generation, step=1))
+            self.publish(
+                WorkerCaughtUp(
+                    worker=worker, incarnation=incarnation, generation=self.generation, step=1
+                )
+            )
 
     def _exited(self, worker: str) -> WorkerExited:
         incarnation, node = self.incarnations[worker], member(worker).node
-        return WorkerExited(worker=worker, incarnation=incarnation, node=node, pid=1, code=0, expected=True)
+        return WorkerExited(
+            worker=worker, incarnation=incarnation, node=node, pid=1, code=0, expected=True
+        )
 
 
 @pytest.mark.slow
 def test_autoscaler_follows_daily_load() -> None:
-    """Fewer workers are efficient while the network is busy. Scaling is infrequent and always has a reason."""
+    """Fewer workers are efficient while the network is busy.
+
+    Scaling is infrequent and always has a reason.
+    """
     job = Cluster(2, 1)
     job.advance_hours(8)
     assert len(job.workers) == 4

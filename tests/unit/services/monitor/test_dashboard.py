@@ -58,8 +58,13 @@ def merged(into: dict[str, Any], updates: dict[str, Any]) -> dict[str, Any]:
     return into
 
 
-@given(st.dictionaries(st.sampled_from("abcd"), VALUES), st.dictionaries(st.sampled_from("abcd"), VALUES))
-def test_patch_transforms_old_state_into_new_state(before: dict[str, Any], after: dict[str, Any]) -> None:
+@given(
+    st.dictionaries(st.sampled_from("abcd"), VALUES),
+    st.dictionaries(st.sampled_from("abcd"), VALUES),
+)
+def test_patch_transforms_old_state_into_new_state(
+    before: dict[str, Any], after: dict[str, Any]
+) -> None:
     assert merged(copy.deepcopy(before), patch(before, after)) == after
     assert patch(after, after) == {}
 
@@ -71,7 +76,9 @@ def make_view(workers: int = 2) -> View:
         JobSubmitted(run="r1", script="t.py", max_nodes=2, checkpoint_dir="/c"),
         *(registered(name, TERMS) for name in names),
         world(1, *map(member, names)),
-        StepsCommitted(run="r1", first=0, last=4, generation=1, ranges=split(4, names), slots=4, loss=0.5),
+        StepsCommitted(
+            run="r1", first=0, last=4, generation=1, ranges=split(4, names), slots=4, loss=0.5
+        ),
     ]
     for at, event in enumerate(events):
         view = with_event(view, event, ReducerInput("j", event, float(at), wall=100.0 + at))
@@ -163,32 +170,51 @@ async def test_only_static_files_are_served_without_a_token(http: httpx.AsyncCli
     assert (await http.get("/", headers={"Host": "evil.example"})).status_code == 403
 
 
-async def test_actions_require_token_and_same_origin(http: httpx.AsyncClient, published: list[Event]) -> None:
+async def test_actions_require_token_and_same_origin(
+    http: httpx.AsyncClient, published: list[Event]
+) -> None:
     drain = {"job": "j", "action": "drain", "target": "n-1"}
     assert (await http.post("/ask", json=drain)).status_code == 401
-    assert (await http.post("/ask", json=drain, headers={"Authorization": "Bearer other"})).status_code == 401
-    assert (await http.post("/ask", json=drain, headers=TOKEN | {"Sec-Fetch-Site": "same-site"})).status_code == 401
+    assert (
+        await http.post("/ask", json=drain, headers={"Authorization": "Bearer other"})
+    ).status_code == 401
+    assert (
+        await http.post("/ask", json=drain, headers=TOKEN | {"Sec-Fetch-Site": "same-site"})
+    ).status_code == 401
     assert (await http.get("/ask", headers=TOKEN)).status_code == 405
     assert (await http.get("/output?job=j&worker=n-0")).status_code == 401
     assert published == []
-    assert (await http.post("/ask", json=drain, headers=TOKEN)).json() == {"message": "Draining n-1."}
+    assert (await http.post("/ask", json=drain, headers=TOKEN)).json() == {
+        "message": "Draining n-1."
+    }
     await http.post("/ask", json={"job": "j", "action": "scale", "workers": 3}, headers=TOKEN)
     await http.post("/ask", json={"job": "j", "action": "stop"}, headers=TOKEN)
     hour = {"job": "j", "action": "silence", "alert": "straggler", "target": "n-1", "seconds": 3600}
     await http.post("/ask", json=hour, headers=TOKEN)
-    assert [type(event) for event in published] == [DrainRequested, JobScaled, JobStopRequested, AlertSilenced]
+    assert [type(event) for event in published] == [
+        DrainRequested,
+        JobScaled,
+        JobStopRequested,
+        AlertSilenced,
+    ]
     assert (await http.get("/output?job=j&worker=n-0", headers=TOKEN)).text == "output of n-0"
     assert (await http.get("/output?job=j&worker=../secret", headers=TOKEN)).status_code == 404
 
 
-async def test_invalid_action_returns_error_with_hint(http: httpx.AsyncClient, published: list[Event]) -> None:
-    response = await http.post("/ask", json={"job": "j", "action": "scale", "workers": 99}, headers=TOKEN)
+async def test_invalid_action_returns_error_with_hint(
+    http: httpx.AsyncClient, published: list[Event]
+) -> None:
+    response = await http.post(
+        "/ask", json={"job": "j", "action": "scale", "workers": 99}, headers=TOKEN
+    )
     assert response.status_code == 409
     assert "cannot scale job 'j' to 99 workers" in response.json()["error"]
     assert response.json()["hint"]
     for body in ({"job": "j", "action": "dance"}, {"action": 5}):
         assert (await http.post("/ask", json=body, headers=TOKEN)).status_code == 409
-    assert (await http.post("/ask", json={"job": "k", "action": "stop"}, headers=TOKEN)).status_code == 404
+    assert (
+        await http.post("/ask", json={"job": "k", "action": "stop"}, headers=TOKEN)
+    ).status_code == 404
     assert published == []
 
 

@@ -14,21 +14,35 @@ from reknit.services.monitor.dashboard.auth import load_policy
 POLICY = AccessPolicy("secret", ("Node7",))
 
 
-def status(path: str, token: str = "", host: str = "localhost", policy: AccessPolicy = POLICY) -> int:
+def status(
+    path: str, token: str = "", host: str = "localhost", policy: AccessPolicy = POLICY
+) -> int:
     rejection = policy.check(path, {"host": host, "authorization": f"Bearer {token}"})
     return 200 if rejection is None else rejection.status
 
 
-@pytest.mark.parametrize("host", ["localhost:9999", "LOCALHOST.", "127.0.0.1:1", "[::1]:8080", "10.0.0.5", "node7:80"])
+@pytest.mark.parametrize(
+    "host", ["localhost:9999", "LOCALHOST.", "127.0.0.1:1", "[::1]:8080", "10.0.0.5", "node7:80"]
+)
 def test_own_host_is_accepted_on_any_port(host: str) -> None:
     assert status("/report", "secret", host) == 200
 
 
 @pytest.mark.parametrize(
-    "host", ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "evil@localhost", "[::1"]
+    "host",
+    [
+        "",
+        "evil.example",
+        "localhost.evil.example",
+        "127.0.0.1.evil.example",
+        "evil@localhost",
+        "[::1",
+    ],
 )
 def test_foreign_host_reaches_only_metrics_and_probes(host: str) -> None:
-    assert {status(path, "secret", host) for path in ("/", "/page/main.js", "/report", "/ask")} == {403}
+    assert {status(path, "secret", host) for path in ("/", "/page/main.js", "/report", "/ask")} == {
+        403
+    }
     assert {status(path, host=host) for path in ("/metrics", "/livez", "/readyz")} == {200}
 
 
@@ -40,9 +54,16 @@ def test_metrics_need_a_token_in_a_secured_cluster() -> None:
 
 @pytest.mark.parametrize(
     ("on_terminal", "secured", "view", "control"),
-    [(True, False, 200, 200), (True, True, 200, 200), (False, False, 200, 401), (False, True, 401, 401)],
+    [
+        (True, False, 200, 200),
+        (True, True, 200, 200),
+        (False, False, 200, 401),
+        (False, True, 401, 401),
+    ],
 )
-def test_only_a_terminal_gets_the_access_token(on_terminal: bool, secured: bool, view: int, control: int) -> None:
+def test_only_a_terminal_gets_the_access_token(
+    on_terminal: bool, secured: bool, view: int, control: int
+) -> None:
     url = with_token("http://localhost/", "secret", on_terminal=on_terminal, secured=secured)
     token = url.partition("#token=")[2]
     assert status("/stream", token) == view

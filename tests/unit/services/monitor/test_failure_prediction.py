@@ -1,4 +1,6 @@
-"""Tests for failure prediction: timely alerts, the configured remediation and the absence of false positives."""
+"""Tests for failure prediction: timely alerts, the configured remediation and the absence of false
+positives.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ def leak(job: MonitoredJob, worker: str, rate: int, seconds: int) -> None:
         ({"predict_failures": "act"}, "replace", "the worker will be replaced automatically"),
     ],
 )
-def test_remediation_depends_on_job_settings(spec: dict[str, Any], remedy: str, expected: str) -> None:
+def test_remediation_depends_on_job_settings(
+    spec: dict[str, Any], remedy: str, expected: str
+) -> None:
     job = MonitoredJob("w1-0", "w2-0", **spec)
     job.free = 3000 * MIB
     leak(job, "w2-0", 10, 120)
@@ -68,7 +72,9 @@ def test_memory_growth_during_sync_is_ignored() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     for second in range(60):
         job.free = (4000 - 50 * second) * MIB
-        job.advance(1, rss={"w2-0": 50 * second * MIB}, current={"w2-0": False}, phase={"w2-0": "sync"})
+        job.advance(
+            1, rss={"w2-0": 50 * second * MIB}, current={"w2-0": False}, phase={"w2-0": "sync"}
+        )
     assert [a for a in job.alert_log() if a[0] == "memory-low"] == []
 
 
@@ -165,7 +171,11 @@ def test_flapping_node_is_drained() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     for seconds in (5.0, 10.0, 20.0):
         until = job.now + seconds
-        job.publish(NodeQuarantined(node="w2", run="r1", cause="flapping", until=until, seconds=seconds, count=6))
+        job.publish(
+            NodeQuarantined(
+                node="w2", run="r1", cause="flapping", until=until, seconds=seconds, count=6
+            )
+        )
         job.advance(2)
     alert = job.alert("node-quarantined")
     assert (alert.subject, alert.remedy, alert.target) == ("w2", "drain", "w2")
@@ -173,12 +183,16 @@ def test_flapping_node_is_drained() -> None:
 
 @pytest.mark.slow
 def test_no_predictive_alerts_under_normal_noise() -> None:
-    """Four workers share their CPUs with other processes, so compute time, memory and disk usage fluctuate."""
+    """Four workers share their CPUs with other processes, so compute time, memory and disk usage
+    fluctuate.
+    """
     rng = random.Random(1)
     job = MonitoredJob("w1-0", "w2-0", "w3-0", "w4-0")
     for _ in range(600):
         job.free = (4000 + rng.randrange(400)) * MIB
         job.disks = {node: (5000 - rng.randrange(300)) * MIB for node in ("w1", "w2", "w3", "w4")}
         busy = {w: 0.05 * rng.uniform(0.8, 1.8) for w in job.workers}
-        job.advance(1, compute_seconds=busy, rss={w: (500 + rng.randrange(100)) * MIB for w in job.workers})
+        job.advance(
+            1, compute_seconds=busy, rss={w: (500 + rng.randrange(100)) * MIB for w in job.workers}
+        )
     assert job.alert_log() == []

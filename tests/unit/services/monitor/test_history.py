@@ -1,4 +1,6 @@
-"""Tests for the dashboard's history: bounded time series, membership change timelines and earlier runs."""
+"""Tests for the dashboard's history: bounded time series, membership change timelines and earlier
+runs.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,8 @@ def test_downsampling_preserves_extremes_weight_and_order(values: list[float], m
 def test_long_series_is_bounded_and_keeps_recent_points_unmerged() -> None:
     hours = 30 * 24
     curve: Series = ()
-    for n in range(hours * 40):  # One record every 90 s. The number of levels depends only on the record count.
+    # One record every 90 s. The number of levels depends only on the record count.
+    for n in range(hours * 40):
         curve = add(curve, n * 90.0, n, 1.0)
     assert sum(map(len, curve)) < 3000
     assert [p.weight for p in curve[0]] == [1] * len(curve[0])
@@ -70,13 +73,24 @@ def test_speed_is_computed_between_points_and_rolled_back_steps_count_once() -> 
     growing = curve_of([0.0, 10.0, 10.0, 40.0], every=2.0)[0]
     assert [p.mean for p in rate_of_change(growing)] == [5.0, 0.0, 15.0]
     curve = add(add(add(add((), 1.0, 5, 0.9), 2.0, 10, 0.8), 3.0, 6, 0.85), 4.0, 12, 0.7)
-    assert [(p.step, p.mean) for p in filter_increasing_steps(curve[0])] == [(5, 0.9), (6, 0.85), (12, 0.7)]
+    assert [(p.step, p.mean) for p in filter_increasing_steps(curve[0])] == [
+        (5, 0.9),
+        (6, 0.85),
+        (12, 0.7),
+    ]
 
 
 def committed(first: int, last: int, generation: int = 1, **more: object) -> StepsCommitted:
     ranges = split(4, ["n-0", "n-1"])
     return StepsCommitted(
-        run="r1", first=first, last=last, generation=generation, ranges=ranges, slots=4, loss=1 / (last + 1), **more
+        run="r1",
+        first=first,
+        last=last,
+        generation=generation,
+        ranges=ranges,
+        slots=4,
+        loss=1 / (last + 1),
+        **more,
     )
 
 
@@ -89,14 +103,18 @@ class Job:
     def receive(self, *events: Event, trace: str = "", source: str = "") -> Job:
         for event in events:
             after = apply_event(self.status, event, self.time, self.time)
-            self.history = self.history.apply(event, self.status, after, time=self.time, trace=trace, source=source)
+            self.history = self.history.apply(
+                event, self.status, after, time=self.time, trace=trace, source=source
+            )
             self.status, self.time = after, self.time + 1.0
         return self
 
     def start(self, run: str = "r1") -> Job:
         spec = JobSubmitted(run=run, script="t.py", max_nodes=2)
         two = (member("n-0"), member("n-1"))
-        return self.receive(spec, *(registered(m.worker, TERMS, run) for m in two), world(1, *two, run=run))
+        return self.receive(
+            spec, *(registered(m.worker, TERMS, run) for m in two), world(1, *two, run=run)
+        )
 
 
 def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None:
@@ -104,13 +122,26 @@ def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None
     evidence = (Evidence(about="n-1", source="dying", observer="n", certain=True),)
     job.receive(WorkerDying(worker="n-1", incarnation=1, node="n", pid=7))
     trace = f"00-{'a' * 32}-{'b' * 16}-01"
-    job.receive(world(2, member("n-0"), removed=("n-1",), evidence=evidence, reason="n-1 died"), trace=trace)
-    job.receive(ShardsPlanned(generation=2, version=1, slots=4, ranges=split(4, ["n-0"])), source="shards")
     job.receive(
-        RingLinked(worker="n-0", incarnation=1, generation=2, step=3, link_seconds=0.01, handshake_seconds=0.02)
+        world(2, member("n-0"), removed=("n-1",), evidence=evidence, reason="n-1 died"), trace=trace
+    )
+    job.receive(
+        ShardsPlanned(generation=2, version=1, slots=4, ranges=split(4, ["n-0"])), source="shards"
+    )
+    job.receive(
+        RingLinked(
+            worker="n-0",
+            incarnation=1,
+            generation=2,
+            step=3,
+            link_seconds=0.01,
+            handshake_seconds=0.02,
+        )
     )
     job.receive(RingRecovered(worker="n-0", generation=2, step=3, seconds=0.14, computed_again=2))
-    job.receive(WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL"))
+    job.receive(
+        WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL")
+    )
     change = job.history.changes.known[-1]
     assert (change.kind, change.recovered, change.trace, change.size) == ("lost", 0.14, "a" * 32, 1)
     assert [(line.stage, line.source) for line in change.spans] == [
@@ -127,11 +158,17 @@ def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None
 
 def test_history_tracks_metrics_rollbacks_and_earlier_runs() -> None:
     job = Job().start()
-    job.receive(committed(0, 9, metrics={"accuracy": 0.5, "broken": math.nan}), committed(10, 19, compared=3))
-    job.receive(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="n-0", generation=2, chain=0))
+    job.receive(
+        committed(0, 9, metrics={"accuracy": 0.5, "broken": math.nan}),
+        committed(10, 19, compared=3),
+    )
+    job.receive(
+        CheckpointRestored(run="r1", checkpoint="c", step=10, worker="n-0", generation=2, chain=0)
+    )
     job.receive(committed(10, 14, 2))
     history = job.history
-    assert [p.high for p in history.samples[0]] == [200.0, 400.0, 500.0]  # Recomputed steps count as processed samples.
+    # Recomputed steps count as processed samples.
+    assert [p.high for p in history.samples[0]] == [200.0, 400.0, 500.0]
     assert list(history.logged) == ["accuracy"]
     assert history.compared == 3
     job.receive(JobFinished(run="r1", outcome="failed", step=15))
@@ -163,6 +200,10 @@ def test_downsampled_history_is_small_and_preserves_extremes() -> None:
 def test_change_history_is_bounded_and_counts_discarded_changes() -> None:
     job = Job().start()
     for generation in range(2, MAX_CHANGES + 12):
-        job.receive(WorldChanged(generation=generation, run="r1", status="running", members=(member("n-0"),)))
+        job.receive(
+            WorldChanged(
+                generation=generation, run="r1", status="running", members=(member("n-0"),)
+            )
+        )
     assert len(job.history.changes.known) == MAX_CHANGES
     assert job.history.changes.discarded == 11

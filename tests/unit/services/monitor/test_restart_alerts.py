@@ -1,4 +1,6 @@
-"""Tests for the alerts of restart mode, and for how the status and the final line report checks of resumes."""
+"""Tests for the alerts of restart mode, and for how the status and the final line report checks of
+resumes.
+"""
 
 from __future__ import annotations
 
@@ -56,34 +58,50 @@ class Job(ReducerHarness[View]):
 
     def change(self, **fields: Any) -> None:
         self.generation += 1
-        self.publish(WorldChanged(generation=self.generation, run="r", mode="restart", reason="", **fields))
+        self.publish(
+            WorldChanged(generation=self.generation, run="r", mode="restart", reason="", **fields)
+        )
 
     def start(self, **fields: Any) -> None:
         self.incarnation += 1
         members = tuple(
-            Member(worker=f"a-{i}", incarnation=self.incarnation, node="a", pid=1, address="h:1") for i in range(2)
+            Member(worker=f"a-{i}", incarnation=self.incarnation, node="a", pid=1, address="h:1")
+            for i in range(2)
         )
         self.publish(*(WorkerStarted(m.worker, m.incarnation, "a", 1) for m in members))
         self.change(status="running", members=members, **fields)
 
     def check(self, verdict: Any, step: int = 40, *, test: bool = False) -> None:
-        self.publish(ResumeChecked("r", self.generation, step, verdict, "the details", test, compared_steps=24))
+        self.publish(
+            ResumeChecked(
+                "r", self.generation, step, verdict, "the details", test, compared_steps=24
+            )
+        )
 
     def raised(self, name: str) -> list[Alert]:
-        return [alert for alert in self.events(Alert) if (alert.alert, alert.state) == (name, "raised")]
+        return [
+            alert for alert in self.events(Alert) if (alert.alert, alert.state) == (name, "raised")
+        ]
 
     def complete(self) -> tuple[str, str]:
-        """End the run, and return the text and the color of the launcher's line about its outcome."""
+        """End the run, and return the text and the color of the launcher's line about its
+        outcome.
+        """
         self.publish(JobFinished(run="r", outcome="completed"))
         return final_summary(RunSummary("completed", "", 0.0, self.state.status, Failures()))[0]
 
 
 @pytest.mark.parametrize(
-    ("has_checkpoint", "advice"), [(True, "--rollback-to 80`"), (False, "no checkpoint"), (None, "up to step 80")]
+    ("has_checkpoint", "advice"),
+    [(True, "--rollback-to 80`"), (False, "no checkpoint"), (None, "up to step 80")],
 )
-def test_each_loss_spike_raises_an_alert_until_it_is_rolled_back(has_checkpoint: bool | None, advice: str) -> None:
+def test_each_loss_spike_raises_an_alert_until_it_is_rolled_back(
+    has_checkpoint: bool | None, advice: str
+) -> None:
     job = Job()
-    spikes = tuple(LossSpike(step, 90.0, 1.0, 80, 1.0, has_checkpoint=has_checkpoint) for step in (100, 400))
+    spikes = tuple(
+        LossSpike(step, 90.0, 1.0, 80, 1.0, has_checkpoint=has_checkpoint) for step in (100, 400)
+    )
     job.publish(LossSpikesChanged("r", spikes[:1]), LossSpikesChanged("r", spikes))
     assert [advice in alert.suggestion for alert in job.raised("loss-spike")] == [True, True]
     job.publish(MilestoneReached("r", job.generation, "restore", 200))
@@ -113,7 +131,9 @@ def test_planned_restart_does_not_raise_the_alert_of_an_earlier_failure() -> Non
 def test_ranks_that_have_waited_for_a_node_have_not_missed_heartbeats() -> None:
     job = Job()
     job.change(status="paused", members=())
-    members = tuple(Member(worker=f"a-{i}", incarnation=2, node="a", pid=1, address="h:1") for i in range(2))
+    members = tuple(
+        Member(worker=f"a-{i}", incarnation=2, node="a", pid=1, address="h:1") for i in range(2)
+    )
     job.publish(*(WorkerStarted(member.worker, 2, "a", 1) for member in members))
     for second in range(65):
         if second == 60:
@@ -130,11 +150,17 @@ def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, ale
     assert len(job.raised("restart-budget-low")) == alerts
 
 
-@pytest.mark.parametrize(("stuck_after", "advice"), [(0, "set --stuck-after"), (90, "waited for 90 s")])
-def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(stuck_after: float, advice: str) -> None:
+@pytest.mark.parametrize(
+    ("stuck_after", "advice"), [(0, "set --stuck-after"), (90, "waited for 90 s")]
+)
+def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(
+    stuck_after: float, advice: str
+) -> None:
     job = Job(stuck_after=stuck_after)
     stalls = (Stall(seconds=40, collective="all_reduce"), Stall(seconds=40))
-    ranks = tuple(WorkerHeartbeat(f"a-{i}", 1, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls))
+    ranks = tuple(
+        WorkerHeartbeat(f"a-{i}", 1, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls)
+    )
     for _ in range(4):
         job.heartbeat(NodeHeartbeat(node="a", ranks=ranks))
         job.tick(0.25)
@@ -154,7 +180,10 @@ def test_resume_that_differs_remains_visible_after_a_verified_resume_and_complet
         found = report(view.status)
         assert found["resume"]["mismatch"]["step"] == 40
         assert [alert["alert"] for alert in found["alerts"]] == ["resume-differs"]
-        assert dict(status_lines.summary_lines(found))["resume"] == "differs after step 40: the details"
+        assert (
+            dict(status_lines.summary_lines(found))["resume"]
+            == "differs after step 40: the details"
+        )
 
 
 @pytest.mark.parametrize("verdict", ["verified", "nondeterministic"])
@@ -166,7 +195,8 @@ def test_other_verdicts_are_not_reported_without_a_test(verdict: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("verdict", "color"), [("verified", "green"), ("nondeterministic", "yellow"), ("differs", "red")]
+    ("verdict", "color"),
+    [("verified", "green"), ("nondeterministic", "yellow"), ("differs", "red")],
 )
 def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
     job = Job(test_resume=True)
@@ -174,7 +204,10 @@ def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
     job.check("verified", 80)
     line = job.complete()
     detail = " (24 compared steps)" if verdict == "verified" else ": the details"
-    assert (line[0].split("; ")[1], line[1]) == (f"resume test: {verdict} after step 40{detail}", color)
+    assert (line[0].split("; ")[1], line[1]) == (
+        f"resume test: {verdict} after step 40{detail}",
+        color,
+    )
     assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
     assert bool(job.raised("resume-differs")) == (verdict == "differs")
 
@@ -185,7 +218,9 @@ def test_summary_states_what_the_tests_do_not_cover() -> None:
     job.check("verified", 40, test=True)
     job.check("not compared", 80)
     text, color = job.complete()
-    assert text.endswith("later epochs, or state that first changes after step 40; resume not compared after step 80")
+    assert text.endswith(
+        "later epochs, or state that first changes after step 40; resume not compared after step 80"
+    )
     assert color == "yellow"
 
 
@@ -199,14 +234,19 @@ def test_missing_verdict_of_a_test_is_reported_when_the_run_has_ended(mode: str)
 def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_ready() -> None:
     job = Job()
     job.publish(AgentJoined(node="b", run="r", host="b", pid=1, nproc=2))
-    job.publish(NodeUnhealthy(node="b", run="r", error="exited with code 3", output="GPU 5 is lost"))
+    job.publish(
+        NodeUnhealthy(node="b", run="r", error="exited with code 3", output="GPU 5 is lost")
+    )
     job.tick()
     (alert,) = (alert for alert in job.events(Alert) if alert.alert == "node-quarantined")
     assert (alert.subject, alert.details) == ("b", "GPU 5 is lost")
     assert nodes(job.state.status)[-1]["state"] == "quarantined"
     job.publish(NodeReady(node="b", run="r", members=(), checked=1))
     job.tick()
-    assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == ["raised", "cleared"]
+    assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == [
+        "raised",
+        "cleared",
+    ]
     assert nodes(job.state.status)[-1]["state"] == "up"
 
 
@@ -229,12 +269,19 @@ def test_status_shows_the_next_attempt() -> None:
     job.change(status="paused", retry_at=1e9)
     found = report(job.state.status)
     assert found["world"]["retry_at"] == 1e9
-    assert "the next attempt starts at 01:46:40 UTC" in dict(status_lines.summary_lines(found))["state"]
+    assert (
+        "the next attempt starts at 01:46:40 UTC"
+        in dict(status_lines.summary_lines(found))["state"]
+    )
 
 
 def test_unattributed_failure_names_no_worker() -> None:
     job = Job()
-    job.publish(WorkerFailed("a-0", job.incarnation, "a collective timed out", "", rank=0, unattributed=True))
+    job.publish(
+        WorkerFailed(
+            "a-0", job.incarnation, "a collective timed out", "", rank=0, unattributed=True
+        )
+    )
     job.tick(1.0)
     assert [alert.subject for alert in job.raised("worker-failed")] == [job.state.job]
     failure = report(job.state.status)["failure"]
@@ -262,7 +309,9 @@ def test_numerical_fault_raises_one_alert(
         job.start(planned=True)
     (alert,) = (alert for alert in job.events(Alert) if alert.state == "raised")
     assert (alert.alert, alert.severity, alert.subject) == (*expected, node or job.state.job)
-    assert "after step 121" in dict(status_lines.summary_lines(report(job.state.status)))["numerics"]
+    assert (
+        "after step 121" in dict(status_lines.summary_lines(report(job.state.status)))["numerics"]
+    )
     assert "(1 rollback)" in job.complete()[0]
 
 
@@ -272,15 +321,25 @@ def test_logged_loss_raises_an_alert_when_it_stays_non_finite(bad_steps: int, al
     ranks = (WorkerHeartbeat("a-0", job.incarnation, 0, 0, 0),)
     for step in range(8):
         loss = LoggedValue(float("nan") if step < bad_steps else 1.0, step)
-        job.heartbeat(NodeHeartbeat(node="a", ranks=ranks, progress=NodeProgress(step, metrics={"loss": loss})))
+        job.heartbeat(
+            NodeHeartbeat(
+                node="a", ranks=ranks, progress=NodeProgress(step, metrics={"loss": loss})
+            )
+        )
         job.tick(1.0)
     assert len(job.raised("non-finite-values")) == alerts
 
 
 def test_rollback_by_an_operator_clears_the_alert_of_a_later_nan() -> None:
     job = Job()
-    job.publish(NumericalFaultReported("r", job.generation, "ignored", NumericalFault("non-finite", 121, 100, "bias")))
+    job.publish(
+        NumericalFaultReported(
+            "r", job.generation, "ignored", NumericalFault("non-finite", 121, 100, "bias")
+        )
+    )
     job.tick(1.0)
-    job.publish(HistoryChanged("r", job.generation, HistoryRequest("id", rollback_to=80), StepRanges(), 130))
+    job.publish(
+        HistoryChanged("r", job.generation, HistoryRequest("id", rollback_to=80), StepRanges(), 130)
+    )
     job.tick(1.0)
     assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]

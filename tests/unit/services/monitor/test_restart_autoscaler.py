@@ -25,21 +25,37 @@ class Job(ReducerHarness[View]):
         self.step = 1.0
         self.collective_rate = 0.0
         self.rss = 0
-        self.publish(events.JobSubmitted(run="r", script="t.py", mode="restart", max_nodes=11, **spec))
+        self.publish(
+            events.JobSubmitted(run="r", script="t.py", mode="restart", max_nodes=11, **spec)
+        )
 
     def start(self, size: int, work: events.Workload | None) -> None:
         self.generation += 1
         self.members = tuple(
-            events.Member(worker=f"n{i}-0", incarnation=self.generation, node=f"n{i}", pid=1, address="h:1")
+            events.Member(
+                worker=f"n{i}-0", incarnation=self.generation, node=f"n{i}", pid=1, address="h:1"
+            )
             for i in range(size)
         )
         for m in self.members:
             self.publish(events.AgentJoined(node=m.node, run="r", host=m.node, pid=1, nproc=1))
-            self.publish(events.WorkerStarted(worker=m.worker, incarnation=m.incarnation, node=m.node, pid=1))
-        self.publish(events.WorldChanged(self.generation, "r", "running", self.members, mode="restart"))
-        self.publish(events.UsableSizesReported("r", self.generation, "batch", events.UsableSizes.divisors_of(12, "")))
+            self.publish(
+                events.WorkerStarted(worker=m.worker, incarnation=m.incarnation, node=m.node, pid=1)
+            )
+        self.publish(
+            events.WorldChanged(self.generation, "r", "running", self.members, mode="restart")
+        )
+        self.publish(
+            events.UsableSizesReported(
+                "r", self.generation, "batch", events.UsableSizes.divisors_of(12, "")
+            )
+        )
         if work is not None:
-            self.publish(events.MilestoneReached("r", self.generation, "first_step", int(self.step), workload=work))
+            self.publish(
+                events.MilestoneReached(
+                    "r", self.generation, "first_step", int(self.step), workload=work
+                )
+            )
 
     def train(self, seconds: int, step_seconds: float | None, **node: Any) -> None:
         for _ in range(seconds):
@@ -49,7 +65,9 @@ class Job(ReducerHarness[View]):
                 progress = events.NodeProgress(int(self.step), step_seconds)
             for m in self.members:
                 rank = events.WorkerHeartbeat(m.worker, m.incarnation, 0, 0, 0, rss=self.rss)
-                self.heartbeat(events.NodeHeartbeat(node=m.node, ranks=(rank,), progress=progress, **node))
+                self.heartbeat(
+                    events.NodeHeartbeat(node=m.node, ranks=(rank,), progress=progress, **node)
+                )
             self.tick(1.0, every=1.0)
 
     @property
@@ -73,7 +91,10 @@ def test_recommendation_is_usable_and_independent_of_what_a_step_is(
 def test_deadline_uses_the_remaining_steps_of_the_loops() -> None:
     work = workload.of_loops([(range(10), 3), (range(1000), 500)], 2)
     assert work.remaining_steps == 3500
-    assert workload.of_loops([(itertools.count(), None), (range(1000), 500)], 2).remaining_steps is None
+    assert (
+        workload.of_loops([(itertools.count(), None), (range(1000), 500)], 2).remaining_steps
+        is None
+    )
     job = Job(autoscale="deadline=3000s")
     job.start(2, work)
     job.train(70, 1.0)
@@ -110,5 +131,9 @@ def test_leak_that_recurs_soon_after_a_restart_is_a_new_incident() -> None:
         for second in range(1, 25):
             job.rss = second << 27
             job.train(1, 1.0, memory_free=1 << 30)
-    proposals = [alert for alert in job.events(events.Alert) if (alert.remedy, alert.state) == ("replace", "raised")]
+    proposals = [
+        alert
+        for alert in job.events(events.Alert)
+        if (alert.remedy, alert.state) == ("replace", "raised")
+    ]
     assert [alert.number for alert in proposals] == [1, 2]

@@ -1,4 +1,6 @@
-"""Tests for the alert rules: when each alert is raised and cleared, its message, and false positives."""
+"""Tests for the alert rules: when each alert is raised and cleared, its message, and false
+positives.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,10 @@ def test_worker_lost_is_raised_until_worker_rejoins() -> None:
     assert job.alert("worker-lost").reason == "w2-0 died: its agent reaped it (signal 9)"
     job.advance(5)
     job.incarnations["w2-0"] = 2
-    job.publish(WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2), registered("w2-0", TERMS, incarnation=2))
+    job.publish(
+        WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2),
+        registered("w2-0", TERMS, incarnation=2),
+    )
     job.change("w1-0", "w2-0", added=("w2-0",))
     assert ("worker-lost", "w2-0", "cleared") in job.alert_log()
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=2, generation=3, step=20))
@@ -61,7 +66,9 @@ def test_node_quarantined_is_raised_until_quarantine_expires() -> None:
     until = job.now + 12.0
     reason = "the node rejoined 4 times in quick succession: quarantined for 12 s"
     job.publish(
-        NodeQuarantined(node="w2", run="r1", cause="flapping", until=until, seconds=12.0, count=4, reason=reason)
+        NodeQuarantined(
+            node="w2", run="r1", cause="flapping", until=until, seconds=12.0, count=4, reason=reason
+        )
     )
     job.advance(1)
     assert job.alert_log("warning") == [("node-quarantined", "w2", "raised")]
@@ -83,9 +90,13 @@ def test_worker_syncing_is_raised_when_sync_stalls(outside_ring: bool) -> None:
     assert job.alert_log("warning") == []
     job.advance(10)
     assert job.alert_log("warning") == [("worker-syncing", "w3-0", "raised")]
-    incidents = [(a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "worker-syncing"]
+    incidents = [
+        (a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "worker-syncing"
+    ]
     assert incidents == [("stalled", "raised", 1)]
-    assert job.alert("worker-syncing").reason.startswith("w3-0 on w3 has not caught up within 120 s: ")
+    assert job.alert("worker-syncing").reason.startswith(
+        "w3-0 on w3 has not caught up within 120 s: "
+    )
     job.publish(WorkerCaughtUp(worker="w3-0", incarnation=1, generation=1, step=9))
     assert ("worker-syncing", "w3-0", "cleared") in job.alert_log("warning")
     assert ("worker-syncing", "w3-0") not in job.state.raised
@@ -117,12 +128,17 @@ def test_worker_lost_is_raised_for_partitioned_workers_until_they_rejoin() -> No
     job = MonitoredJob("w1-0", "w2-0", "w3-0", "w4-0")
     job.advance(5)
     reason = "no ring order avoids the failed connections: evicting w3-0 and w4-0"
-    job.change("w1-0", "w2-0", removed=("w3-0", "w4-0"), partitioned=("w3-0", "w4-0"), reason=reason)
+    job.change(
+        "w1-0", "w2-0", removed=("w3-0", "w4-0"), partitioned=("w3-0", "w4-0"), reason=reason
+    )
     assert {a[1] for a in job.alert_log("warning") if a[0] == "worker-lost"} == {"w3-0", "w4-0"}
     assert reason in job.alert("worker-lost").reason
     job.advance(5)
     job.change("w1-0", "w2-0", "w3-0", "w4-0", added=("w3-0", "w4-0"))
-    assert {a[1] for a in job.alert_log() if a[0] == "worker-lost" and a[2] == "cleared"} == {"w3-0", "w4-0"}
+    assert {a[1] for a in job.alert_log() if a[0] == "worker-lost" and a[2] == "cleared"} == {
+        "w3-0",
+        "w4-0",
+    }
 
 
 def test_worker_lost_is_not_raised_on_graceful_leave() -> None:
@@ -141,7 +157,9 @@ def test_job_recovering_is_raised_only_when_recovery_stalls() -> None:
     job.advance(5)
     job.change("w1-0", "w2-0", removed=("w3-0",), reason="w3-0 died")
     assert job.alert("worker-lost").reason == "w3-0 died"
-    assert "job-recovering" not in {name for name, _, _ in job.alert_log()}, "one failure must raise only one alert"
+    assert "job-recovering" not in {name for name, _, _ in job.alert_log()}, (
+        "one failure must raise only one alert"
+    )
     job.advance(1)
     job.change("w1-0", removed=("w2-0",), reason="w2-0 died")
     job.advance(9, steps=0)
@@ -181,26 +199,40 @@ def test_insufficient_workers_is_delayed_when_nodes_left_on_request() -> None:
 def test_worker_stuck_is_raised_once_and_clears_when_process_resumes() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(6)
-    job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=0.6))
+    job.publish(
+        WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=0.6)
+    )
     assert job.alert_log("warning") == [("worker-stuck", "w2-0", "raised")]
     assert "is not running: T stopped" in job.alert("worker-stuck").reason
     for _ in range(10):
-        job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=60))
+        job.publish(
+            WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=60)
+        )
         job.advance(1)
     job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="R running", seconds=70))
-    assert job.alert_log("warning") == [("worker-stuck", "w2-0", "raised"), ("worker-stuck", "w2-0", "cleared")]
+    assert job.alert_log("warning") == [
+        ("worker-stuck", "w2-0", "raised"),
+        ("worker-stuck", "w2-0", "cleared"),
+    ]
 
 
 def test_worker_failed_shows_exception_until_worker_catches_up() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     trace = "Traceback (most recent call last):\n  File 't.py', line 3\nValueError: boom\n"
-    job.publish(WorkerFailed(worker="w2-0", incarnation=1, error="ValueError", traceback=trace, step=20, slot=3))
+    job.publish(
+        WorkerFailed(
+            worker="w2-0", incarnation=1, error="ValueError", traceback=trace, step=20, slot=3
+        )
+    )
     assert job.alert("worker-failed").reason == "w2-0 failed in step 20, slot 3: ValueError: boom"
     job.publish(exited("w2-0", code=1))
     job.change("w1-0", removed=("w2-0",))
     job.incarnations["w2-0"] = 2
-    job.publish(WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2), registered("w2-0", TERMS, incarnation=2))
+    job.publish(
+        WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2),
+        registered("w2-0", TERMS, incarnation=2),
+    )
     job.change("w1-0", "w2-0")
     job.advance(5)
     assert job.alert_log("warning") == [("worker-failed", "w2-0", "raised")]
@@ -217,7 +249,9 @@ def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
     assert [a for a in job.alert_log() if a[0] == "restart-budget-low"] == []
     job.change("w1-0", restarts=3)
     assert job.alert("restart-budget-low").reason.startswith("3 of 3 restarts have been used")
-    job.publish(JobFinished(run="r1", outcome="failed", reason="ValueError: boom", root_worker="w2-0"))
+    job.publish(
+        JobFinished(run="r1", outcome="failed", reason="ValueError: boom", root_worker="w2-0")
+    )
     assert job.alert("job-failed").reason == "ValueError: boom (root cause: w2-0)"
     job.tick(20)
     raised = {(a, s) for a, s, state in job.alert_log() if state == "raised"}
@@ -227,8 +261,13 @@ def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
 
 def test_checkpoint_failed_is_raised_until_next_commit() -> None:
     job = MonitoredJob("w1-0")
-    job.publish(CheckpointRequested(at_step=1), CheckpointFailed(checkpoint="c1", reason="No space left on device"))
-    assert job.alert("checkpoint-failed").reason.endswith("No space left on device; there is no earlier checkpoint")
+    job.publish(
+        CheckpointRequested(at_step=1),
+        CheckpointFailed(checkpoint="c1", reason="No space left on device"),
+    )
+    assert job.alert("checkpoint-failed").reason.endswith(
+        "No space left on device; there is no earlier checkpoint"
+    )
     job.publish(CheckpointCommitted(checkpoint="c2", step=4, path="p", bytes=1, seconds=0.1))
     assert job.alert_log()[-1] == ("checkpoint-failed", "j", "cleared")
 
@@ -253,7 +292,9 @@ def test_checkpoint_overdue_is_not_raised_while_checkpoints_are_committed() -> N
     job = MonitoredJob("w1-0", checkpoint_every_steps=1)
     for _ in range(20):
         job.advance(5, steps=50)
-        job.publish(CheckpointCommitted(checkpoint="c", step=job.step - 100, path="p", bytes=1, seconds=4.0))
+        job.publish(
+            CheckpointCommitted(checkpoint="c", step=job.step - 100, path="p", bytes=1, seconds=4.0)
+        )
     assert job.alert_log() == []
 
 
@@ -276,7 +317,10 @@ def test_heartbeat_alert_of_a_worker_stays_raised_during_a_broker_outage() -> No
     job.advance(5)
     job.advance(20, silent=("w2-0",))
     job.advance(30, silent=("w1-0", "w2-0", "w1", "w2"), steps=0)
-    assert job.alert_log() == [("heartbeats-missed", "w2-0", "raised"), ("heartbeats-missed", "j", "raised")]
+    assert job.alert_log() == [
+        ("heartbeats-missed", "w2-0", "raised"),
+        ("heartbeats-missed", "j", "raised"),
+    ]
 
 
 def test_missed_agent_heartbeats_raise_alert_for_node() -> None:
@@ -292,7 +336,10 @@ def test_loss_of_all_heartbeats_raises_single_job_alert() -> None:
     job.advance(120, silent=("w1-0", "w2-0", "w3-0", "w1", "w2", "w3"), steps=0)
     assert job.alert_log() == [("heartbeats-missed", "j", "raised")]
     job.advance(5)
-    assert job.alert_log() == [("heartbeats-missed", "j", "raised"), ("heartbeats-missed", "j", "cleared")]
+    assert job.alert_log() == [
+        ("heartbeats-missed", "j", "raised"),
+        ("heartbeats-missed", "j", "cleared"),
+    ]
 
 
 def test_memory_low_names_growing_worker() -> None:
@@ -316,15 +363,23 @@ def test_memory_low_is_not_raised_when_usage_plateaus() -> None:
 
 
 def test_restarted_worker_does_not_inherit_alert_state() -> None:
-    """A worker that is stuck during a checkpoint is restarted. Its next incarnation raises no alerts."""
+    """A worker that is stuck during a checkpoint is restarted.
+
+    Its next incarnation raises no alerts.
+    """
     job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
     job.advance(15)
-    job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="D uninterruptible", seconds=1))
+    job.publish(
+        WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="D uninterruptible", seconds=1)
+    )
     job.publish(CheckpointRequested(at_step=1))
     job.publish(exited("w2-0", code=-9))
     job.change("w1-0", removed=("w2-0",))
     job.incarnations["w2-0"] = 2
-    job.publish(WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2), registered("w2-0", TERMS, incarnation=2))
+    job.publish(
+        WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2),
+        registered("w2-0", TERMS, incarnation=2),
+    )
     job.change("w1-0", "w2-0")
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=2, generation=3, step=60))
     before = len(job.alert_log())

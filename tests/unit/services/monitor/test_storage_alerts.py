@@ -29,7 +29,9 @@ class Job(ReducerHarness[View]):
         self.publish(
             JobSubmitted(run="r", script="train.py", mode="restart", **spec),
             WorkerStarted("a-0", 1, "a", 1),
-            WorldChanged(generation=1, run="r", mode="restart", reason="", status="running", members=members),
+            WorldChanged(
+                generation=1, run="r", mode="restart", reason="", status="running", members=members
+            ),
         )
 
     def stay(self, seconds: int, step: int | None, replication_error: str | None = None) -> None:

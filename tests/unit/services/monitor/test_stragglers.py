@@ -27,14 +27,23 @@ from support.services.reducer_harness import ReducerHarness
 from support.services.watched import fresh
 
 Work = Callable[[int, int], float]
-"""Takes a rank and a step, and returns the seconds that the rank needs before it reaches the step's all-reduce."""
+"""Takes a rank and a step, and returns the seconds that the rank needs before it reaches the step's
+all-reduce.
+"""
 
 
-def simulate(work: Work, seconds: int, *, ranks: int = 4, all_reduce: float = 0.01) -> dict[int, list[int]]:
-    """Return the seconds at which each rank is named as a straggler. The ranks' clocks are unrelated."""
+def simulate(
+    work: Work, seconds: int, *, ranks: int = 4, all_reduce: float = 0.01
+) -> dict[int, list[int]]:
+    """Return the seconds at which each rank is named as a straggler.
+
+    The ranks' clocks are unrelated.
+    """
     steps = [(0.0, work_of_step(work, ranks, 0))]
     while steps[-1][0] <= seconds + 1:
-        steps.append((steps[-1][0] + max(steps[-1][1]) + all_reduce, work_of_step(work, ranks, len(steps))))
+        steps.append(
+            (steps[-1][0] + max(steps[-1][1]) + all_reduce, work_of_step(work, ranks, len(steps)))
+        )
     reports: list[dict[int, Waits]] = [{} for _ in range(seconds)]
     for rank in range(ranks):
         sampler, generator, step = WaitSampler(), random.Random(rank), 0
@@ -61,7 +70,9 @@ def work_of_step(work: Work, ranks: int, step: int) -> list[float]:
 
 @pytest.mark.parametrize("step_seconds", [0.03, 0.25, 1.0, 5.0])
 @pytest.mark.parametrize(("ranks", "slow"), [(2, 1), (4, 0), (4, 2)])
-def test_rank_that_is_30_percent_slower_is_named_within_a_minute(step_seconds: float, ranks: int, slow: int) -> None:
+def test_rank_that_is_30_percent_slower_is_named_within_a_minute(
+    step_seconds: float, ranks: int, slow: int
+) -> None:
     def work(rank: int, _step: int) -> float:
         return step_seconds * (1.3 if rank == slow else 1.0)
 
@@ -70,23 +81,41 @@ def test_rank_that_is_30_percent_slower_is_named_within_a_minute(step_seconds: f
 
 
 def test_all_ranks_of_a_slow_node_are_named_among_512() -> None:
-    named = simulate(lambda rank, _: 0.65 if rank // 8 == 40 else 0.5, 50, ranks=512, all_reduce=0.05)
+    named = simulate(
+        lambda rank, _: 0.65 if rank // 8 == 40 else 0.5, 50, ranks=512, all_reduce=0.05
+    )
     assert sorted(named) == list(range(320, 328))
 
 
 def test_no_rank_is_named_when_all_ranks_spend_half_of_their_time_in_collectives() -> None:
-    """The sampling error is largest in this case, and the step time equals the mean sampling interval."""
+    """The sampling error is largest in this case, and the step time equals the mean sampling
+    interval.
+    """
     assert simulate(lambda *_: 0.05, 300, ranks=32, all_reduce=0.05) == {}
 
 
-@pytest.mark.parametrize(("every", "seconds"), [(5, 0.4), (20, 2.0), (10, 8.0), (10, 18.0), (100, 25.0), (100, 300.0)])
+@pytest.mark.parametrize(
+    ("every", "seconds"), [(5, 0.4), (20, 2.0), (10, 8.0), (10, 18.0), (100, 25.0), (100, 300.0)]
+)
 def test_rank_0_is_not_named_when_it_evaluates(every: int, seconds: float) -> None:
-    assert simulate(lambda rank, step: 0.2 + (seconds if rank == 0 and step % every == every - 1 else 0), 600) == {}
+    assert (
+        simulate(
+            lambda rank, step: 0.2 + (seconds if rank == 0 and step % every == every - 1 else 0),
+            600,
+        )
+        == {}
+    )
 
 
-@pytest.mark.parametrize(("every", "seconds", "named"), [(20, 2.0, [3]), (150, 15.0, []), (150, 300.0, [])])
-def test_another_rank_is_named_only_when_it_pauses_frequently(every: int, seconds: float, named: list[int]) -> None:
-    found = simulate(lambda rank, step: 0.2 + (seconds if rank == 3 and step % every == every - 1 else 0), 600)
+@pytest.mark.parametrize(
+    ("every", "seconds", "named"), [(20, 2.0, [3]), (150, 15.0, []), (150, 300.0, [])]
+)
+def test_another_rank_is_named_only_when_it_pauses_frequently(
+    every: int, seconds: float, named: list[int]
+) -> None:
+    found = simulate(
+        lambda rank, step: 0.2 + (seconds if rank == 3 and step % every == every - 1 else 0), 600
+    )
     assert list(found) == named
 
 
@@ -102,7 +131,9 @@ def test_sampler_ignores_a_collective_that_never_appears_to_complete() -> None:
     for tick in range(16 * 61):
         running = ["stale", tick] if tick % 4 else ["stale"]
         sampler.add(tick / 16, tick, running)
-        sampler.add_stack(tick / 16, "all_reduce" if tick % 4 else "forward" if tick % 12 else "step", running)
+        sampler.add_stack(
+            tick / 16, "all_reduce" if tick % 4 else "forward" if tick % 12 else "step", running
+        )
     assert sampler.waits == Waits((WaitWindow(0.75),) * 4, "forward")
 
 
@@ -114,21 +145,38 @@ def test_queued_collective_counts_only_if_starts_are_not_recorded(
     enqueued: int, started: int, completed: int, *, running: bool
 ) -> None:
     values = {"enqueued": enqueued, "started": started, "completed": completed}
-    assert bool(running_collectives([{f"last_{name}_collective": str(n) for name, n in values.items()}])) == running
+    assert (
+        bool(
+            running_collectives([{f"last_{name}_collective": str(n) for name, n in values.items()}])
+        )
+        == running
+    )
 
 
 def test_slow_ranks_of_a_node_share_one_alert_until_they_recover() -> None:
     job = ReducerHarness[View](decide, fresh())
-    members = tuple(Member(worker=f"{n}-{i}", incarnation=1, node=n, pid=1, address="") for n in "abc" for i in (0, 1))
+    members = tuple(
+        Member(worker=f"{n}-{i}", incarnation=1, node=n, pid=1, address="")
+        for n in "abc"
+        for i in (0, 1)
+    )
     job.publish(JobSubmitted(run="r", script="train.py", mode="restart"))
     job.publish(*(WorkerStarted(m.worker, 1, m.node, 1) for m in members))
-    job.publish(WorldChanged(generation=1, run="r", mode="restart", reason="", status="running", members=members))
+    job.publish(
+        WorldChanged(
+            generation=1, run="r", mode="restart", reason="", status="running", members=members
+        )
+    )
 
     def run(seconds: float, waiting: dict[str, float]) -> list[Alert]:
         for _ in range(int(seconds)):
             for m in members:
                 waits = Waits((WaitWindow(waiting.get(m.worker, 0.4)),) * 4, f"stack of {m.worker}")
-                job.heartbeat(NodeHeartbeat(node=m.node, ranks=(WorkerHeartbeat(m.worker, 1, 0, 0, 0, waits=waits),)))
+                job.heartbeat(
+                    NodeHeartbeat(
+                        node=m.node, ranks=(WorkerHeartbeat(m.worker, 1, 0, 0, 0, waits=waits),)
+                    )
+                )
             job.tick(1.0)
         return [alert for alert in job.events(Alert) if alert.alert == "straggler"]
 

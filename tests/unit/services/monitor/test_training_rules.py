@@ -71,7 +71,10 @@ def test_non_finite_loss_alert_names_step() -> None:
     job.commit(step, step, loss=float("nan"))
     job.step += 1
     assert job.alert_log() == [("non-finite-values", "j", "raised")]
-    assert job.alert("non-finite-values").reason == f"the loss has been non-finite (nan) since step {step}"
+    assert (
+        job.alert("non-finite-values").reason
+        == f"the loss has been non-finite (nan) since step {step}"
+    )
     assert job.alert("non-finite-values").variant == "loss"
     job.advance(2)
     assert job.alert_log()[-1] == ("non-finite-values", "j", "cleared")
@@ -85,16 +88,27 @@ def test_non_finite_loss_is_detected_from_heartbeats() -> None:
 
 
 def test_single_non_finite_step_raises_one_alert() -> None:
-    """Heartbeats arrive immediately and commit records arrive later in batches. Neither may flag healthy steps."""
+    """Heartbeats arrive immediately and commit records arrive later in batches.
+
+    Neither may flag healthy steps.
+    """
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     step = job.step
-    job.advance(0.25, commit=False, loss_finite={"w1-0": False, "w2-0": False}, loss={"w1-0": None, "w2-0": None})
+    job.advance(
+        0.25,
+        commit=False,
+        loss_finite={"w1-0": False, "w2-0": False},
+        loss={"w1-0": None, "w2-0": None},
+    )
     job.advance(3, commit=False)
     job.commit(step, step, loss=float("nan"))
     job.commit(step + 1, job.step - 1)
     job.advance(30)
-    assert job.alert_log() == [("non-finite-values", "j", "raised"), ("non-finite-values", "j", "cleared")]
+    assert job.alert_log() == [
+        ("non-finite-values", "j", "raised"),
+        ("non-finite-values", "j", "cleared"),
+    ]
 
 
 def test_non_finite_loss_alert_names_samples() -> None:
@@ -106,7 +120,9 @@ def test_non_finite_loss_alert_names_samples() -> None:
     job.commit(step, step, loss=float("nan"))
     job.step += 1
     later = tuple(SlotNotFinite(slot=s, worker="w1-0", samples=tuple(range(9))) for s in range(4))
-    job.publish(StepNotFinite(run="r1", step=step + 1, generation=1, slots=later, loss=float("nan")))
+    job.publish(
+        StepNotFinite(run="r1", step=step + 1, generation=1, slots=later, loss=float("nan"))
+    )
     assert job.alert_log("critical") == [("non-finite-values", "j", "raised")]
     expected = f"since step {step}: it came from slot 2 (w2-0, samples 41, 97) of step {step}"
     assert job.alert("non-finite-values").reason.endswith(expected)
@@ -134,18 +150,31 @@ def test_evaluation_mismatch_raises_alert() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     mismatch = EvaluationDiffers(
-        run="r1", evaluation="e", step=9, micro_batches=(3, 4), worker="w2-0", first="w1-0", detail="the loss differs"
+        run="r1",
+        evaluation="e",
+        step=9,
+        micro_batches=(3, 4),
+        worker="w2-0",
+        first="w1-0",
+        detail="the loss differs",
     )
     job.publish(mismatch)
     assert job.alert_log() == [("evaluation-mismatch", "w2-0", "raised")]
-    assert "2 micro-batches of an evaluation after step 9" in job.alert("evaluation-mismatch").reason
+    assert (
+        "2 micro-batches of an evaluation after step 9" in job.alert("evaluation-mismatch").reason
+    )
 
 
 def test_no_progress_ignores_long_evaluation_but_not_stuck_micro_batch() -> None:
     job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
     job.advance(11)
     for _ in range(60):
-        job.advance(1, steps=0, phase=dict.fromkeys(job.workers, "evaluate"), in_phase=dict.fromkeys(job.workers, 3.0))
+        job.advance(
+            1,
+            steps=0,
+            phase=dict.fromkeys(job.workers, "evaluate"),
+            in_phase=dict.fromkeys(job.workers, 3.0),
+        )
     assert job.alert_log() == []
     alone = {"w1-0": "wait", "w2-0": "evaluate"}
     job.advance(2, steps=0, phase=alone, in_phase={"w1-0": 3.0, "w2-0": 101.0})
@@ -159,7 +188,9 @@ def test_evaluation_batch_longer_than_stuck_after_raises_no_alert() -> None:
     job.advance(11)
     evaluating = dict.fromkeys(job.workers, "evaluate")
     for seconds in range(30):
-        job.advance(1, steps=0, phase=evaluating, in_phase=dict.fromkeys(job.workers, float(seconds)))
+        job.advance(
+            1, steps=0, phase=evaluating, in_phase=dict.fromkeys(job.workers, float(seconds))
+        )
     next_step = {"w1-0": "reduce", "w2-0": "evaluate"}
     job.advance(2, steps=0, phase=next_step, in_phase={"w1-0": 2.0, "w2-0": 32.0})
     assert job.alert_log() == []
@@ -193,12 +224,16 @@ def test_no_progress_is_delayed_warning_when_all_workers_are_in_user_code() -> N
 def test_straggler_is_identified_by_compute_time() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(15)
-    same = dict.fromkeys(job.workers, 0.3)  # The all-reduce makes the step time equal on all workers.
+    # The all-reduce makes the step time equal on all workers.
+    same = dict.fromkeys(job.workers, 0.3)
     job.advance(9, compute_seconds={"w2-0": 0.25}, step_seconds=same)
     assert job.alert_log() == []
     job.advance(3, compute_seconds={"w2-0": 0.25}, step_seconds=same)
     assert job.alert_log() == [("straggler", "w2-0", "raised")]
-    assert "250 ms per micro-batch, and the other workers take 50 ms (5.0 times" in job.alert("straggler").reason
+    assert (
+        "250 ms per micro-batch, and the other workers take 50 ms (5.0 times"
+        in job.alert("straggler").reason
+    )
     job.advance(20, compute_seconds={"w2-0": 0.08})  # Faster, but not enough to clear the alert.
     assert len(job.alert_log()) == 1
     job.advance(7)
@@ -212,7 +247,9 @@ def test_straggler_threshold_accounts_for_speed_label() -> None:
     job.advance(30, compute_seconds={"w2-0": 0.25})
     assert job.alert_log("warning") == []
     job.advance(15, compute_seconds={"w2-0": 0.75})
-    assert "take 50 ms (3.0 times as long as expected for speed=0.2)" in job.alert("straggler").reason
+    assert (
+        "take 50 ms (3.0 times as long as expected for speed=0.2)" in job.alert("straggler").reason
+    )
     assert job.alert("straggler").suggestion.endswith("--label speed=0.07")
 
 
@@ -232,8 +269,14 @@ def test_load_imbalance_suggests_better_slot_count() -> None:
 
 def test_load_imbalance_suggests_draining_slow_worker_with_one_slot() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
-    job.advance(45, slots={"w1-0": 2, "w2-0": 1, "w3-0": 1}, compute_seconds={"w1-0": 0.1, "w2-0": 0.1, "w3-0": 2.0})
-    assert job.alert("straggler").suggestion.endswith("drain w3-0`, which would reduce the compute time to 200 ms")
+    job.advance(
+        45,
+        slots={"w1-0": 2, "w2-0": 1, "w3-0": 1},
+        compute_seconds={"w1-0": 0.1, "w2-0": 0.1, "w3-0": 2.0},
+    )
+    assert job.alert("straggler").suggestion.endswith(
+        "drain w3-0`, which would reduce the compute time to 200 ms"
+    )
 
 
 def test_load_imbalance_is_not_raised_when_more_slots_would_not_help() -> None:
@@ -258,7 +301,14 @@ def test_median_without_excludes_one_value(values: list[float], data: st.DataObj
 
 
 def diverged(worker: str, node: str, step: int, **more: object) -> WorkerDiverged:
-    values = {"incarnation": 1, "generation": 1, "what": "weights", "digest": 1, "right": 2, "observer": "w9-0"} | more
+    values = {
+        "incarnation": 1,
+        "generation": 1,
+        "what": "weights",
+        "digest": 1,
+        "right": 2,
+        "observer": "w9-0",
+    } | more
     return WorkerDiverged(worker=worker, node=node, step=step, **values)
 
 
@@ -268,7 +318,9 @@ def test_worker_diverged_is_raised_until_worker_resyncs() -> None:
     job.publish(diverged("w2-0", "n2", 41))
     alert = job.alert("worker-diverged")
     assert (alert.subject, alert.severity) == ("w2-0", "warning")
-    assert alert.reason.startswith("w2-0 on n2 had different weights in step 41 (it differs from the majority)")
+    assert alert.reason.startswith(
+        "w2-0 on n2 had different weights in step 41 (it differs from the majority)"
+    )
     job.advance(5)
     assert ("worker-diverged", "w2-0", "cleared") not in job.alert_log()
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=43))
@@ -279,7 +331,10 @@ def test_worker_diverged_is_raised_until_worker_resyncs() -> None:
 def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)
-    back = [WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46) for w in ("w1-0", "w2-0", "w3-0")]
+    back = [
+        WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46)
+        for w in ("w1-0", "w2-0", "w3-0")
+    ]
     job.publish(diverged("w2-0", "n2", 41, by="own"), back[1])
     job.publish(diverged("w1-0", "n1", 44), back[0])
     assert not job.alert_log("critical"), "each node has diverged only once"
@@ -298,8 +353,15 @@ def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
 def test_repeated_divergence_names_the_optimizer_when_hardware_differs() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)
-    job.publish(JobInexact(run="r1", worker="w2-0", incarnation=1, node="n2", difference="numerics.device_model"))
-    job.publish(diverged("w2-0", "n2", 41), WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=46))
+    job.publish(
+        JobInexact(
+            run="r1", worker="w2-0", incarnation=1, node="n2", difference="numerics.device_model"
+        )
+    )
+    job.publish(
+        diverged("w2-0", "n2", 41),
+        WorkerCaughtUp(worker="w2-0", incarnation=1, generation=2, step=46),
+    )
     job.publish(diverged("w2-0", "n2", 47))
     alert = job.alert("worker-diverged")
     assert "faulty memory" not in alert.reason
@@ -324,7 +386,10 @@ def test_worker_diverged_clears_when_replacement_catches_up() -> None:
     job.change("w1-0", removed=("w2-0",), reason="w2-0 died")
     assert ("worker-diverged", "w2-0", "cleared") not in job.alert_log()
     job.incarnations["w2-0"] = 2
-    job.publish(WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2), registered("w2-0", TERMS, incarnation=2))
+    job.publish(
+        WorkerStarted(worker="w2-0", incarnation=2, node="w2", pid=2),
+        registered("w2-0", TERMS, incarnation=2),
+    )
     job.change("w1-0", "w2-0", added=("w2-0",))
     job.publish(WorkerCaughtUp(worker="w2-0", incarnation=2, generation=3, step=50))
     assert ("worker-diverged", "w2-0", "cleared") in job.alert_log()
@@ -333,8 +398,14 @@ def test_worker_diverged_clears_when_replacement_catches_up() -> None:
 def test_run_nondeterministic_is_raised_until_run_ends() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
-    job.publish(JobInexact(run="r1", worker="w2-0", incarnation=1, node="w2", difference="numerics.threads differs"))
-    reason = "the run is not bitwise reproducible: w2-0 was admitted although numerics.threads differs"
+    job.publish(
+        JobInexact(
+            run="r1", worker="w2-0", incarnation=1, node="w2", difference="numerics.threads differs"
+        )
+    )
+    reason = (
+        "the run is not bitwise reproducible: w2-0 was admitted although numerics.threads differs"
+    )
     assert job.alert("run-nondeterministic").reason == reason
     job.advance(30)
     assert ("run-nondeterministic", "w2-0", "cleared") not in job.alert_log()

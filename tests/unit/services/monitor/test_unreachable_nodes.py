@@ -1,4 +1,6 @@
-"""Tests for alerts on nodes that send heartbeats but are unreachable from their gossip neighbors."""
+"""Tests for alerts on nodes that send heartbeats but are unreachable from their gossip
+neighbors.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ WATCHED = observers(NODES, TRAIN)
 def make_job() -> MonitoredJob:
     job = MonitoredJob(*(f"{node}-0" for node in NODES))
     for node in NODES:
-        job.publish(AgentJoined(node=node, run="r1", host="127.0.0.1", pid=1, nproc=1, gossip="127.0.0.1:1"))
+        job.publish(
+            AgentJoined(node=node, run="r1", host="127.0.0.1", pid=1, nproc=1, gossip="127.0.0.1:1")
+        )
     job.advance(5)
     return job
 

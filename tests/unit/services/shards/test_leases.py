@@ -1,4 +1,6 @@
-"""Tests for how leased shards are granted and that each is completed exactly once despite failures."""
+"""Tests for how leased shards are granted and that each is completed exactly once despite
+failures.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +44,13 @@ def make_harness(run: str = "r1") -> ReducerHarness[ShardsState]:
     return log
 
 
-def opens(worker: str, incarnation: int = 1, *, shards: int = 10, run: str = "r1", **more: object) -> WorkerLeasing:
+def opens(
+    worker: str, incarnation: int = 1, *, shards: int = 10, run: str = "r1", **more: object
+) -> WorkerLeasing:
     terms = {"lease": "l", "shards": shards, "items": shards, **more}
-    return WorkerLeasing(worker=worker, incarnation=incarnation, node=f"n{worker}", run=run, **terms)
+    return WorkerLeasing(
+        worker=worker, incarnation=incarnation, node=f"n{worker}", run=run, **terms
+    )
 
 
 def report(worker: str, incarnation: int = 1, run: str = "r1", **what: object) -> ShardsReported:
@@ -72,7 +78,9 @@ def exited(worker: str, incarnation: int = 1, **how: object) -> WorkerExited:
 
 
 def two_busy_workers(**more: object) -> ReducerHarness[ShardsState]:
-    """Set up a lease in which `a` holds shards 0-4 (token 1), `b` holds 5-6 (token 2), and 7-9 are free."""
+    """Set up a lease in which `a` holds shards 0-4 (token 1), `b` holds 5-6 (token 2), and 7-9 are
+    free.
+    """
     log = make_harness()
     log.publish(opens("a", **more), opens("b", **more), report("a", want=9), report("b", want=9))
     assert [grants(log, w)[-1].shards for w in "ab"] == [((0, 5),), ((5, 7),)]
@@ -104,8 +112,20 @@ def test_shards_of_dead_worker_go_to_waiting_worker_immediately() -> None:
     log = two_busy_workers()
     log.publish(report("b", done=done(2, 5, 6), want=9))
     while lease(log).todo:
-        log.publish(report("b", done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]), want=9))
-    log.publish(report("b", done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]), want=9))
+        log.publish(
+            report(
+                "b",
+                done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]),
+                want=9,
+            )
+        )
+    log.publish(
+        report(
+            "b",
+            done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]),
+            want=9,
+        )
+    )
     assert grants(log, "b")[-1].shards == ((9, 10),)
     assert lease(log).requests  # No shard is free, so the request stays pending.
     log.publish(died("a"))
@@ -131,7 +151,9 @@ def test_shards_are_granted_after_completed_run_but_not_after_failed_run() -> No
 
 
 def test_late_acknowledgment_is_rejected_and_duplicate_counts_once() -> None:
-    """Accepting late acknowledgments duplicates work (nats-io/nats.go#1929, nats-io/nats-server#4786)."""
+    """Accepting late acknowledgments duplicates work (nats-io/nats.go#1929,
+    nats-io/nats-server#4786).
+    """
     log = two_busy_workers()
     log.publish(report("a", done=done(1, 0)), report("a", done=done(1, 0)))
     assert (lease(log).done, lease(log).late) == (((0, 1),), 1)
@@ -159,7 +181,9 @@ def test_frozen_worker_keeps_shards_until_others_request_them() -> None:
     assert lease(log).late == 1
 
 
-@pytest.mark.parametrize("event", [AgentLeft(node="na"), AgentJoined(node="na", run="r1", host="h", pid=2, nproc=1)])
+@pytest.mark.parametrize(
+    "event", [AgentLeft(node="na"), AgentJoined(node="na", run="r1", host="h", pid=2, nproc=1)]
+)
 def test_shards_lapse_when_agent_leaves_or_restarts(event: AgentLeft | AgentJoined) -> None:
     log = two_busy_workers()
     log.publish(event)
@@ -175,12 +199,14 @@ def test_restarted_worker_loses_shards_of_previous_incarnation() -> None:
 def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None:
     log = two_busy_workers(tries=2)
     log.publish(
-        report("a", done=done(1, 0)), WorkerFailed(worker="a", incarnation=1, error="ValueError: bad", traceback="")
+        report("a", done=done(1, 0)),
+        WorkerFailed(worker="a", incarnation=1, error="ValueError: bad", traceback=""),
     )
     assert lease(log).later == ((1, 2),)
     assert lease(log).again == ((2, 5),)
     log.publish(exited("a", code=1))
-    assert lease(log).failures == {1: ("ValueError: bad",)}  # The failure was reported twice but counts once.
+    # The failure was reported twice but counts once.
+    assert lease(log).failures == {1: ("ValueError: bad",)}
     turn = 2
     while not lease(log).failed_shards:
         log.publish(opens("a", turn, tries=2), report("a", turn, want=1))
@@ -193,7 +219,11 @@ def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None
     assert lease(log).failed_shards == ((1, 2),)
     log.publish(report("b", done=done(2, 5, 6), want=1))
     last = grants(log, "b")[-1]
-    assert (last.shards, last.failed_count, last.failed) == ((), 1, (FailedShard(number=1, reason="SIGSEGV"),))
+    assert (last.shards, last.failed_count, last.failed) == (
+        (),
+        1,
+        (FailedShard(number=1, reason="SIGSEGV"),),
+    )
 
 
 @pytest.mark.parametrize(
@@ -225,8 +255,12 @@ def test_requeued_shards_are_granted_first() -> None:
 
 def test_different_source_for_same_lease_is_rejected() -> None:
     log = two_busy_workers(source="x")
-    log.publish(opens("c", source="y"), report("c", want=1), opens("d", shards=11), report("d", want=1))
-    assert grants(log, "c")[-1].refused == "this worker has different items or a different item order"
+    log.publish(
+        opens("c", source="y"), report("c", want=1), opens("d", shards=11), report("d", want=1)
+    )
+    assert (
+        grants(log, "c")[-1].refused == "this worker has different items or a different item order"
+    )
     assert grants(log, "d")[-1].refused == "the lease has 10 items, but this worker has 11"
 
 
@@ -259,7 +293,9 @@ def test_run_fails_when_script_fails_on_every_shard() -> None:
 def test_new_run_continues_unfinished_lease(outcome: str, how: dict[str, bool], left: int) -> None:
     log = two_busy_workers(tries=1)
     log.publish(report("a", done=done(1, 0), failed=(FailedShard(number=3, reason="no", token=1),)))
-    log.publish(JobFinished(run="r1", outcome=outcome), JobSubmitted(run="r2", script="t.py", **how))
+    log.publish(
+        JobFinished(run="r1", outcome=outcome), JobSubmitted(run="r2", script="t.py", **how)
+    )
     log.publish(opens("a", 2, run="r2", tries=1))
     assert sum(map(ranges.size, lease(log).free)) == left
     log.publish(opens("b", 2, run="r2", shards=11, tries=1), report("b", 2, run="r2", want=1))
@@ -289,18 +325,26 @@ class Worker:
 
 def assert_partitioned(one: Lease) -> None:
     """Assert that each shard of the lease is in exactly one state."""
-    parts = [one.again, one.todo, one.later, one.done, one.failed_shards, *(held.shards for held in one.held)]
+    parts = [
+        one.again,
+        one.todo,
+        one.later,
+        one.done,
+        one.failed_shards,
+        *(held.shards for held in one.held),
+    ]
     assert sum(map(ranges.size, parts)) == one.total
     assert ranges.union(*parts) == ((0, one.total),)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_HISTORIES", "10"))))
 def test_each_shard_completes_once_under_random_faults(seed: int) -> None:
-    """Workers acknowledge late or twice, fail, freeze and die, while services restart and events are lost.
+    """Workers acknowledge late or twice, fail, freeze and die, while services restart and events
+    are lost.
 
-    Granting a shard and removing it from the queue must be atomic (intelligent-machine-learning/dlrover PR#86).
-    Progress must survive the death of any process (horovod/horovod#3143). There may be fewer shards than workers
-    (pytorch/pytorch#49172).
+    Granting a shard and removing it from the queue must be atomic
+    (intelligent-machine-learning/dlrover PR#86). Progress must survive the death of any process
+    (horovod/horovod#3143). There may be fewer shards than workers (pytorch/pytorch#49172).
     """
     rng = random.Random(seed)
     log, workers = make_harness(), [Worker(name) for name in "abcd"]
@@ -321,7 +365,10 @@ def test_each_shard_completes_once_under_random_faults(seed: int) -> None:
             log.restart(ShardsState("j"))
             assert log.state.leases == before
         log.tick(rng.choice((0.25, 3.0)))
-    seqs = [dataclasses.make_dataclass("Logged", ["event", "seq"])(event, n) for n, (event, _) in enumerate(log.log, 1)]
+    seqs = [
+        dataclasses.make_dataclass("Logged", ["event", "seq"])(event, n)
+        for n, (event, _) in enumerate(log.log, 1)
+    ]
     results, settled = results_of(seqs, "l")
     assert (settled, results) == (total, {number: b"%d" % number for number in range(total)})
 
@@ -336,11 +383,18 @@ def _receive_grants(log: ReducerHarness[ShardsState], worker: Worker) -> None:
 
 
 def _random_action(
-    log: ReducerHarness[ShardsState], worker: Worker, rng: random.Random, total: int, *, fault_free: bool
+    log: ReducerHarness[ShardsState],
+    worker: Worker,
+    rng: random.Random,
+    total: int,
+    *,
+    fault_free: bool,
 ) -> None:
     name, incarnation = worker.name, worker.incarnation
     what = (
-        "report" if fault_free else rng.choice(("report", "report", "report", "fail", "stop", "kill", "lost", "leave"))
+        "report"
+        if fault_free
+        else rng.choice(("report", "report", "report", "fail", "stop", "kill", "lost", "leave"))
     )
     moved = lease(log).moved  # Failures before any progress would fail the whole run.
     match what:
@@ -349,27 +403,54 @@ def _random_action(
             if rng.random() < 0.8:  # Otherwise, the worker reports these shards again later.
                 worker.holding = worker.holding[len(now) :]
             results = tuple(ShardResult(number=n, token=t, value=b"%d" % n) for t, n in now)
-            log.publish(ResultsPublished(run="r1", lease="l", worker=name, incarnation=incarnation, results=results))
+            log.publish(
+                ResultsPublished(
+                    run="r1", lease="l", worker=name, incarnation=incarnation, results=results
+                )
+            )
             acknowledged = tuple(Taken(token=t, shards=((n, n + 1),)) for t, n in now)
-            log.publish(report(name, incarnation, done=acknowledged, want=rng.randint(0, 9), results=len(results)))
+            log.publish(
+                report(
+                    name,
+                    incarnation,
+                    done=acknowledged,
+                    want=rng.randint(0, 9),
+                    results=len(results),
+                )
+            )
         case "fail" if worker.holding and moved:
             token, number = worker.holding.pop(0)
-            log.publish(report(name, incarnation, failed=(FailedShard(number=number, reason="no", token=token),)))
+            log.publish(
+                report(
+                    name,
+                    incarnation,
+                    failed=(FailedShard(number=number, reason="no", token=token),),
+                )
+            )
         case "stop":
-            log.publish(WorkerStuck(worker=name, incarnation=incarnation, node=f"n{name}", state=rng.choice("TR")))
+            log.publish(
+                WorkerStuck(
+                    worker=name, incarnation=incarnation, node=f"n{name}", state=rng.choice("TR")
+                )
+            )
         case "lost":
             log.publish(AgentLeft(node=f"n{name}"))
         case "leave":
             log.publish(report(name, incarnation, left=True))
         case "kill":
             log.publish(died(name, incarnation))
-            if rng.random() < 0.5:  # The worker's last report arrives after the report of its death.
+            # The worker's last report arrives after the report of its death.
+            if rng.random() < 0.5:
                 log.publish(
                     report(
-                        name, incarnation, done=tuple(Taken(token=t, shards=((n, n + 1),)) for t, n in worker.holding)
+                        name,
+                        incarnation,
+                        done=tuple(Taken(token=t, shards=((n, n + 1),)) for t, n in worker.holding),
                     )
                 )
             log.publish(exited(name, incarnation, code=1 if moved and rng.random() < 0.5 else -9))
             worker.incarnation, worker.holding = incarnation + 1, []
-            log.publish(WorkerStarted(worker=name, incarnation=incarnation + 1, node=f"n{name}", pid=1))
+            log.publish(
+                WorkerStarted(worker=name, incarnation=incarnation + 1, node=f"n{name}", pid=1)
+            )
             log.publish(opens(name, incarnation + 1, shards=total, tries=1000))

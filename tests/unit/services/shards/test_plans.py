@@ -108,7 +108,9 @@ def test_synced_spare_gets_no_slots_until_promoted() -> None:
 def test_joining_worker_stays_synced_across_membership_changes() -> None:
     log = make_harness("a", "b", "c", "d")
     log.publish(world(1, member("a"), member("b")), caught_up("c"))
-    log.publish(world(2, member("a"), removed=("b",)), world(3, member("a"), member("c"), member("d")))
+    log.publish(
+        world(2, member("a"), removed=("b",)), world(3, member("a"), member("c"), member("d"))
+    )
     assert counts(plans(log)[-1]) == {"a": 4, "c": 4}
     log.publish(caught_up("d"))
     assert counts(plans(log)[-1]) == {"a": 3, "c": 3, "d": 2}
@@ -117,7 +119,11 @@ def test_joining_worker_stays_synced_across_membership_changes() -> None:
 @pytest.mark.parametrize("again", [1, 2])
 def test_new_incarnation_must_catch_up_but_reconnected_worker_need_not(again: int) -> None:
     log = make_harness("a", "b", "c")
-    log.publish(world(1, member("a"), member("b")), caught_up("c"), registered("c", TERMS, incarnation=again))
+    log.publish(
+        world(1, member("a"), member("b")),
+        caught_up("c"),
+        registered("c", TERMS, incarnation=again),
+    )
     log.publish(world(2, member("a"), member("b"), member("c", incarnation=again)))
     with_c = {"a": 3, "b": 3, "c": 2}
     assert counts(plans(log)[-1]) == (with_c if again == 1 else {"a": 4, "b": 4})
@@ -127,14 +133,23 @@ def test_new_incarnation_must_catch_up_but_reconnected_worker_need_not(again: in
 
 def test_evicted_worker_must_catch_up_again_with_same_incarnation() -> None:
     log = make_harness("a", "b", "c")
-    log.publish(world(1, member("a"), member("b")), world(2, member("a"), removed=("b",)), registered("b", TERMS))
+    log.publish(
+        world(1, member("a"), member("b")),
+        world(2, member("a"), removed=("b",)),
+        registered("b", TERMS),
+    )
     log.publish(world(3, member("a"), member("b")))
     assert counts(plans(log)[-1]) == {"a": 8}
 
 
 def test_catch_up_from_unregistered_worker_or_different_run_is_ignored() -> None:
     log = make_harness("a", "b")
-    log.publish(world(1, member("a"), member("b")), caught_up("x"), registered("y", TERMS, run="r0"), caught_up("y"))
+    log.publish(
+        world(1, member("a"), member("b")),
+        caught_up("x"),
+        registered("y", TERMS, run="r0"),
+        caught_up("y"),
+    )
     log.publish(world(2, member("a"), member("b"), member("x"), member("y")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
 
@@ -185,7 +200,10 @@ def test_all_members_are_eligible_when_state_is_lost() -> None:
 
 def test_paused_membership_has_no_plan_and_preserves_synced_workers() -> None:
     log = make_harness("a", "b", "c")
-    log.publish(world(1, member("a"), member("b")), world(2, member("a"), status="paused", awaiting="1 node"))
+    log.publish(
+        world(1, member("a"), member("b")),
+        world(2, member("a"), status="paused", awaiting="1 node"),
+    )
     assert len(plans(log)) == 1
     log.publish(world(3, member("a"), member("c")))
     assert counts(plans(log)[-1]) == {"a": 8}
@@ -283,7 +301,11 @@ def test_second_run_starts_with_fresh_plan() -> None:
     log.publish(world(1, member("a"), member("b")), WorkerLeaving(worker="b", incarnation=1))
     log.publish(JobFinished(run="r1", outcome="completed"))
     assert not log.tick(30)
-    log.publish(JobSubmitted(run="r2", script="t.py"), registered("a", TERMS, "r2"), registered("b", TERMS, "r2"))
+    log.publish(
+        JobSubmitted(run="r2", script="t.py"),
+        registered("a", TERMS, "r2"),
+        registered("b", TERMS, "r2"),
+    )
     log.publish(world(2, member("a"), member("b"), run="r2"))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
     assert (plans(log)[-1].generation, plans(log)[-1].version) == (2, 1)
@@ -326,7 +348,8 @@ def test_only_one_plan_of_two_services_is_accepted() -> None:
     log = make_harness("a", "b")
     log.publish(world(1, member("a"), member("b")))
     other = log.replayed(ShardsState("j"))
-    # Both services decide on the same log, and compare-and-set rejects the plan that is published second.
+    # Both services decide on the same log, and compare-and-set rejects the plan that is published
+    # second.
     log.publish(WorkerLeaving(worker="b", incarnation=1))
     late = decide(other, _reducer_input(log, WorkerLeaving(worker="b", incarnation=1)))
     log._store(late.out[0])
@@ -360,7 +383,9 @@ def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int)
 
 
 def _without_local_state(view: ShardsState) -> ShardsState:
-    """Return the state without the fields that are not in the event log: measured speeds and request times."""
+    """Return the state without the fields that are not in the event log: measured speeds and
+    request times.
+    """
     import dataclasses
 
     fresh = ShardsState("j")

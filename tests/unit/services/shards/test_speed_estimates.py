@@ -1,4 +1,6 @@
-"""Tests that speed estimates give nodes of different speeds a balanced slot assignment from the first step."""
+"""Tests that speed estimates give nodes of different speeds a balanced slot assignment from the
+first step.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,15 @@ import statistics
 
 import pytest
 
-from reknit.events import AgentJoined, JobFinished, JobSubmitted, ShardsPlanned, Terms, WorkerCaughtUp, WorkerHeartbeat
+from reknit.events import (
+    AgentJoined,
+    JobFinished,
+    JobSubmitted,
+    ShardsPlanned,
+    Terms,
+    WorkerCaughtUp,
+    WorkerHeartbeat,
+)
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds, split
 from reknit.services.shards import speed
 from reknit.services.shards.decide import decide
@@ -22,7 +32,9 @@ def step_seconds(counts: tuple[int, ...], seconds: dict[str, float]) -> float:
 
 
 class Cluster(ReducerHarness[ShardsState]):
-    """A simulated job with one worker per node, where each worker reports a given compute time per slot."""
+    """A simulated job with one worker per node, where each worker reports a given compute time per
+    slot.
+    """
 
     def __init__(self, slots: int = 12) -> None:
         super().__init__(decide, ShardsState("j"))
@@ -34,26 +46,40 @@ class Cluster(ReducerHarness[ShardsState]):
         self.steps = 0.0
 
     def begin(self, labels: dict[str, str] | None = None, **seconds: float) -> None:
-        """Start a new run with the given seconds per slot for each node. `labels` maps nodes to speed labels."""
+        """Start a new run with the given seconds per slot for each node.
+
+        `labels` maps nodes to speed labels.
+        """
         self.runs, self.seconds = self.runs + 1, {}
         self.publish(JobSubmitted(run=f"r{self.runs}", script="t.py"))
         for node in seconds:
             node_labels = {"speed": labels[node]} if labels and node in labels else {}
-            self.publish(AgentJoined(node=node, run=f"r{self.runs}", host="h", pid=1, nproc=1, labels=node_labels))
+            self.publish(
+                AgentJoined(
+                    node=node, run=f"r{self.runs}", host="h", pid=1, nproc=1, labels=node_labels
+                )
+            )
         self.change(**seconds)
 
     def end(self) -> None:
         self.publish(JobFinished(run=f"r{self.runs}", outcome="completed"))
 
     def change(self, **seconds: float) -> None:
-        """Publish a membership of the given nodes. New nodes join as new, already synced incarnations."""
+        """Publish a membership of the given nodes.
+
+        New nodes join as new, already synced incarnations.
+        """
         self.generation += 1
         for node in seconds:
             if node not in self.seconds:
                 self.incarnations[node] = incarnation = self.incarnations.get(node, 0) + 1
                 self.publish(registered(f"{node}-0", self.terms, f"r{self.runs}", incarnation))
                 if self.seconds:
-                    self.publish(WorkerCaughtUp(worker=f"{node}-0", incarnation=incarnation, generation=1, step=1))
+                    self.publish(
+                        WorkerCaughtUp(
+                            worker=f"{node}-0", incarnation=incarnation, generation=1, step=1
+                        )
+                    )
         self.seconds = seconds
         members = [member(f"{node}-0", self.incarnations[node]) for node in seconds]
         self.publish(world(self.generation, *members, run=f"r{self.runs}"))
@@ -137,7 +163,11 @@ def test_new_worker_inherits_speed_estimate_of_its_node() -> None:
     job.change(a=0.1, b=0.1, c=0.4)
     assert job.counts == (6, 5, 1)
     members = [member("a-0"), member("c-0"), member("c-7")]
-    assert speed.expected_seconds(job.state.speeds, members, {}) == {"a-0": 1.0, "c-0": 4.0, "c-7": 4.0}
+    assert speed.expected_seconds(job.state.speeds, members, {}) == {
+        "a-0": 1.0,
+        "c-0": 4.0,
+        "c-7": 4.0,
+    }
 
 
 def test_fast_spare_replaces_slow_worker_when_slots_are_scarce() -> None:
@@ -151,7 +181,10 @@ def test_fast_spare_replaces_slow_worker_when_slots_are_scarce() -> None:
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
 def test_throughput_is_near_optimal_in_random_histories(seed: int) -> None:
-    """Nodes join, leave and slow down at random. Throughput is compared with the optimal and the even split."""
+    """Nodes join, leave and slow down at random.
+
+    Throughput is compared with the optimal and the even split.
+    """
     rng = random.Random(seed)
     slots = rng.choice((8, 12, 32))
     speeds = {f"n{i}": 0.1 * rng.choice((1, 1, 1, 1.2, 2, 4, 15)) for i in range(6)}
@@ -163,7 +196,9 @@ def test_throughput_is_near_optimal_in_random_histories(seed: int) -> None:
         job.train(seconds)
         now = list(job.seconds.values())
         best += seconds / optimal_step_seconds(slots, now)
-        even += seconds / step_seconds(tuple(r.end - r.first for r in split(slots, list(job.seconds))), job.seconds)
+        even += seconds / step_seconds(
+            tuple(r.end - r.first for r in split(slots, list(job.seconds))), job.seconds
+        )
         what = rng.random()
         if what < 0.4:  # A node joins or leaves.
             node = rng.choice(list(speeds))

@@ -1,4 +1,6 @@
-"""Tests that slots are rebalanced only when measured speeds differ significantly and persistently."""
+"""Tests that slots are rebalanced only when measured speeds differ significantly and
+persistently.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,13 @@ def make_harness(*workers: str) -> ReducerHarness[ShardsState]:
     return log
 
 
-def run(log: ReducerHarness[ShardsState], seconds: float, speed: dict[str, float], generation: int = 1) -> None:
-    """Advance time with four heartbeats per second. `speed` maps each worker to its seconds per slot."""
+def run(
+    log: ReducerHarness[ShardsState], seconds: float, speed: dict[str, float], generation: int = 1
+) -> None:
+    """Advance time with four heartbeats per second.
+
+    `speed` maps each worker to its seconds per slot.
+    """
     for _ in range(int(seconds * 4)):
         log.tick(0.25)
         slots = {r.worker: r.end - r.first for r in log.events(ShardsPlanned)[-1].ranges}
@@ -53,7 +60,9 @@ def counts(log: ReducerHarness[ShardsState]) -> dict[str, int]:
 def test_straggler_gets_fewer_slots_until_it_recovers() -> None:
     log = make_harness("a", "b")
     run(log, 9, {"a": 0.05, "b": 0.25})
-    assert len(log.events(ShardsPlanned)) == 1, "rebalancing requires three checks at least five seconds apart"
+    assert len(log.events(ShardsPlanned)) == 1, (
+        "rebalancing requires three checks at least five seconds apart"
+    )
     run(log, 8, {"a": 0.05, "b": 0.25})
     assert counts(log) == {"a": 7, "b": 1}
     assert (
@@ -139,7 +148,11 @@ def test_shares_are_optimal(slots: int, seconds: list[float]) -> None:
     assert sum(best) == slots
     enough = slots >= len(seconds)
     least = 1 if enough else 0
-    every = (c for c in itertools.product(range(slots + 1), repeat=len(seconds)) if sum(c) == slots and min(c) >= least)
+    every = (
+        c
+        for c in itertools.product(range(slots + 1), repeat=len(seconds))
+        if sum(c) == slots and min(c) >= least
+    )
     fastest = min(max(n * s for n, s in zip(c, seconds, strict=True)) for c in every)
     assert optimal_step_seconds(slots, seconds) == pytest.approx(fastest)
 
@@ -164,7 +177,9 @@ def test_prediction_and_gain() -> None:
 
 @given(st.lists(st.sampled_from((0.1, 0.2, 0.3, 0.7)), min_size=1, max_size=9), st.integers(0, 40))
 def test_shares_match_greedy_reference_implementation(seconds: list[float], slots: int) -> None:
-    """The reference gives each slot to the worker that would finish it first, which is simple but slow."""
+    """The reference gives each slot to the worker that would finish it first, which is simple but
+    slow.
+    """
     counts = [1 if slots >= len(seconds) else 0] * len(seconds)
     while sum(counts) < slots:
         counts[min(range(len(counts)), key=lambda j: ((counts[j] + 1) * seconds[j], j))] += 1

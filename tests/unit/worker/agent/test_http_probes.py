@@ -23,6 +23,12 @@ MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
         ("draining", MEMBER, 503),
     ],
 )
-def test_node_is_ready_when_one_of_its_workers_participates(mode: Mode, record: WorkerRecord, status: int) -> None:
+def test_node_is_ready_when_one_of_its_workers_participates(
+    mode: Mode, record: WorkerRecord, status: int
+) -> None:
     state = State("n", "j", "r", 30.0, 30.0, (record,), mode=mode)
-    assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [status, 200, 404]
+    assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [
+        status,
+        200,
+        404,
+    ]

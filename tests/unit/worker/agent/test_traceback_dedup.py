@@ -1,4 +1,6 @@
-"""Tests that the console shows each distinct traceback once per node, while the log files keep everything."""
+"""Tests that the console shows each distinct traceback once per node, while the log files keep
+everything.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,11 @@ def test_memory_addresses_are_ignored_when_comparing() -> None:
 def test_other_lines_are_never_deduplicated() -> None:
     stream = TracebackFilter(SeenTracebacks())
     for _ in range(3):
-        assert shown(stream, b"  indented\nValueError: boom\n") == [b"  indented", b"ValueError: boom", b""]
+        assert shown(stream, b"  indented\nValueError: boom\n") == [
+            b"  indented",
+            b"ValueError: boom",
+            b"",
+        ]
 
 
 def test_incomplete_traceback_is_flushed_at_end_of_stream() -> None:
@@ -50,7 +56,13 @@ def test_incomplete_traceback_is_flushed_at_end_of_stream() -> None:
 def test_interleaved_and_endless_tracebacks_lose_no_lines() -> None:
     stream = TracebackFilter(SeenTracebacks())
     head = b"Traceback (most recent call last):"
-    assert shown(stream, head + b"\n  a\n" + head + b"\n  b\nE: x") == [head, b"  a", head, b"  b", b"E: x"]
+    assert shown(stream, head + b"\n  a\n" + head + b"\n  b\nE: x") == [
+        head,
+        b"  a",
+        head,
+        b"  b",
+        b"E: x",
+    ]
     endless = shown(stream, head + b"\n" + b"\n".join(b"  %d" % i for i in range(5000)))
     assert endless + stream.rest() == [head, *(b"  %d" % i for i in range(5000))]
 
@@ -67,7 +79,9 @@ def test_logs_keep_tracebacks_that_console_deduplicates(tmp_path: Path) -> None:
         os.write(end, text + b"last")
         os.close(end)
         stream.read()
-        assert stream.tail == (text + b"last").decode(), "the tail for worker.exited must be complete"
+        assert stream.tail == (text + b"last").decode(), (
+            "the tail for worker.exited must be complete"
+        )
         log.close(worker)
         state_files.writer.flush()
         os.close(fd)

@@ -27,21 +27,34 @@ class TraceRecorder:
         self.roots.append(name)
         return f"root{len(self.roots)}"
 
-    def _add(self, trace: str, name: str, _start: int, _end: int, *, error: str = "", attributes: Any = None) -> None:
+    def _add(
+        self,
+        trace: str,
+        name: str,
+        _start: int,
+        _end: int,
+        *,
+        error: str = "",
+        attributes: Any = None,
+    ) -> None:
         self.spans.append((trace, attributes["worker"], error))
 
     def post(self, _job: str, _event: Event, *, id: str, trace: str) -> None:  # noqa: A002
         self.posted.append(trace)
 
     def world(self, generation: int, *workers: str) -> None:
-        members = tuple(Member(worker=w, incarnation=1, node="n", pid=7, address="h:1") for w in workers)
+        members = tuple(
+            Member(worker=w, incarnation=1, node="n", pid=7, address="h:1") for w in workers
+        )
         event = WorldChanged(generation=generation, run="r", status="running", members=members)
         self.publisher.on_event(event, f"world{generation}")
 
     def dies(self, worker: str, code: int = -9, *, expected: bool = False) -> None:
         dying = WorkerDying(worker=worker, incarnation=1, node="n", pid=7, expected=expected)
         self.publisher.post(self, "j", Post(dying, "1"))  # type: ignore[arg-type]
-        ended = WorkerExited(worker=worker, incarnation=1, node="n", pid=7, code=code, expected=expected)
+        ended = WorkerExited(
+            worker=worker, incarnation=1, node="n", pid=7, code=code, expected=expected
+        )
         self.publisher.post(self, "j", Post(ended, "2"))  # type: ignore[arg-type]
 
 
@@ -50,7 +63,9 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> TraceRecorder:
     return TraceRecorder(monkeypatch)
 
 
-def test_initial_workers_share_trace_and_later_workers_get_their_own(recorder: TraceRecorder) -> None:
+def test_initial_workers_share_trace_and_later_workers_get_their_own(
+    recorder: TraceRecorder,
+) -> None:
     assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
     recorder.world(1, "n-0", "n-1")
     assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
@@ -58,7 +73,9 @@ def test_initial_workers_share_trace_and_later_workers_get_their_own(recorder: T
 
 
 @pytest.mark.parametrize("reaped_first", [True, False])
-def test_member_exit_is_added_to_trace_of_next_generation(recorder: TraceRecorder, reaped_first: bool) -> None:
+def test_member_exit_is_added_to_trace_of_next_generation(
+    recorder: TraceRecorder, reaped_first: bool
+) -> None:
     recorder.publisher.startup_trace("n-0")
     recorder.world(1, "n-0", "n-1")
     if reaped_first:

@@ -7,7 +7,9 @@ from reknit.worker.leases.shard_queue import Report, ShardQueue
 
 
 def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
-    """Return a queue that has finished and reported one shard in `seconds` and was then granted `count` more."""
+    """Return a queue that has finished and reported one shard in `seconds` and was then granted
+    `count` more.
+    """
     queue = ShardQueue()
     assert queue.report(0.0, idle=True) == Report(want=1)
     assert queue.report(0.0, idle=True) is None  # A request is already pending.
@@ -26,7 +28,9 @@ def test_slow_shards_are_requested_one_at_a_time_with_report() -> None:
     queue.finish(now + 10.0)
     assert queue.report(now + 10.0) is None
     assert queue.begin(now + 10.0) is None
-    assert queue.report(now + 10.0, idle=True) == Report(done=(Taken(token=2, shards=((1, 2),)),), want=1)
+    assert queue.report(now + 10.0, idle=True) == Report(
+        done=(Taken(token=2, shards=((1, 2),)),), want=1
+    )
 
 
 def test_fast_shards_are_prefetched_and_reported_in_batches() -> None:
@@ -37,7 +41,8 @@ def test_fast_shards_are_prefetched_and_reported_in_batches() -> None:
         now += 1 / 128
         queue.finish(now)
         reports += filter(None, [queue.report(now)])
-    (report,) = reports  # The report is sent when fewer than half of the target of 51 shards remain.
+    # The report is sent when fewer than half of the target of 51 shards remain.
+    (report,) = reports
     assert report == Report(done=(Taken(token=2, shards=((1, 16),)),), want=26)
 
 

@@ -15,7 +15,11 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 class Gpus:
-    """Four GPUs. Like CUDA's driver, it reads the visible devices once, and reports their number once initialized."""
+    """Four GPUs.
+
+    Like CUDA's driver, it reads the visible devices once, and reports their number once
+    initialized.
+    """
 
     def __init__(self) -> None:
         self.current = 0
@@ -23,7 +27,11 @@ class Gpus:
         self._initialized = False
 
     def device_count(self) -> int:
-        return self._driver_count if self._initialized else len(os.environ.get(VISIBLE, "0,1,2,3").split(","))
+        return (
+            self._driver_count
+            if self._initialized
+            else len(os.environ.get(VISIBLE, "0,1,2,3").split(","))
+        )
 
     def is_available(self) -> bool:
         self._driver_count = self._driver_count or self.device_count()
@@ -44,7 +52,8 @@ class Gpus:
 @pytest.fixture
 def gpus(monkeypatch: pytest.MonkeyPatch) -> Gpus:
     gpus = Gpus()
-    monkeypatch.setenv(VISIBLE, "")  # This makes monkeypatch undo the changes of the code under test.
+    # This makes monkeypatch undo the changes of the code under test.
+    monkeypatch.setenv(VISIBLE, "")
     monkeypatch.delenv(VISIBLE)
     for name in ("device_count", "is_available", "init", "is_initialized"):
         monkeypatch.setattr(torch.cuda, name, getattr(gpus, name))
@@ -60,7 +69,9 @@ def ring_device(lease: int) -> torch.device:
 
 
 @pytest.mark.parametrize(("lease", "index"), [(0, 0), (3, 3), (5, 1)])
-def test_leased_device_is_current_device_and_ring_device(gpus: Gpus, lease: int, index: int) -> None:
+def test_leased_device_is_current_device_and_ring_device(
+    gpus: Gpus, lease: int, index: int
+) -> None:
     assert torch.cuda.is_available()
     device_lease.make_current(lease)
     assert gpus.current == index
@@ -74,9 +85,12 @@ def test_ring_device_is_cpu_when_there_is_no_accelerator(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("visible", "lease", "expected"), [("", 2, "2"), ("", 5, "1"), ("5, 2,GPU-89", 1, "2"), ("5,GPU-89", 3, "GPU-89")]
+    ("visible", "lease", "expected"),
+    [("", 2, "2"), ("", 5, "1"), ("5, 2,GPU-89", 1, "2"), ("5,GPU-89", 3, "GPU-89")],
 )
-def test_other_gpus_are_hidden_without_initializing_cuda(gpus: Gpus, visible: str, lease: int, expected: str) -> None:
+def test_other_gpus_are_hidden_without_initializing_cuda(
+    gpus: Gpus, visible: str, lease: int, expected: str
+) -> None:
     if visible:
         os.environ[VISIBLE] = visible
     device_lease.hide_other_gpus(lease)

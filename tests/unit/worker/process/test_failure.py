@@ -1,4 +1,6 @@
-"""Tests that a script's exception is reported once, with its step and slot, before the session closes."""
+"""Tests that a script's exception is reported once, with its step and slot, before the session
+closes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ class FakeLoop:
     """A fake step loop that records when it is left and closed."""
 
     def __init__(self, calls: list[Any]) -> None:
-        self.driver = types.SimpleNamespace(state=types.SimpleNamespace(incarnation=77, stopping=False))
+        self.driver = types.SimpleNamespace(
+            state=types.SimpleNamespace(incarnation=77, stopping=False)
+        )
         self.index, self.failed_slot, self.samples = 4, 1, (8, 9)
         self._calls = calls
 
@@ -73,7 +77,8 @@ def test_graceful_exit_leaves_loop_before_session_closes(
 
 
 @pytest.mark.parametrize(
-    "error", [SystemExit(3), RefusedByJob("other torch"), ControlPlaneUnreachable("gone"), SystemExit(0)]
+    "error",
+    [SystemExit(3), RefusedByJob("other torch"), ControlPlaneUnreachable("gone"), SystemExit(0)],
 )
 def test_non_script_errors_are_not_reported_as_failures(
     session: Session, calls: list[Any], error: BaseException

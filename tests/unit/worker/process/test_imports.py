@@ -1,4 +1,6 @@
-"""The packages that restart mode uses do not depend on ring mode. import-linter cannot see dynamic imports."""
+"""The packages that restart mode uses do not depend on ring mode. import-linter cannot see dynamic
+imports.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,13 @@ import pytest
 
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus, StepRequests, decide
+from reknit.worker.ring.collective.step_agreement import (
+    Committed,
+    SaveActivity,
+    SaveStatus,
+    StepRequests,
+    decide,
+)
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 
 GRACE = 30.0
@@ -19,7 +25,9 @@ class Ring:
     """A ring that needs two workers, and whose steps take one second."""
 
     def __init__(self, every_steps: int = 0) -> None:
-        self.workers = {name: CheckpointRequests(CheckpointSchedule(every_steps), GRACE, 0.0) for name in "ab"}
+        self.workers = {
+            name: CheckpointRequests(CheckpointSchedule(every_steps), GRACE, 0.0) for name in "ab"
+        }
         self.step = 0
         self.generation = 1
         self.leaving: frozenset[str] = frozenset()
@@ -31,10 +39,21 @@ class Ring:
         names = list(self.workers)
         owners = split(4, names)
         for step in range(self.step, self.step + steps):
-            statuses = [one.status(step + 1, step, activity, training_step=step) for one in self.workers.values()]
-            requests = StepRequests(leaving=self.leaving, saving=functools.reduce(SaveStatus.merge, statuses))
+            statuses = [
+                one.status(step + 1, step, activity, training_step=step)
+                for one in self.workers.values()
+            ]
+            requests = StepRequests(
+                leaving=self.leaving, saving=functools.reduce(SaveStatus.merge, statuses)
+            )
             decision = decide(
-                requests, owners, 4, generation=1, ring=names, current=names, too_few=lambda staying: len(staying) < 2
+                requests,
+                owners,
+                4,
+                generation=1,
+                ring=names,
+                current=names,
+                too_few=lambda staying: len(staying) < 2,
             )
             for one in self.workers.values():
                 one.follow(step + 1, Committed(step, self.generation, owners, decision, 0, 0))
@@ -70,7 +89,9 @@ def test_request_causes_one_checkpoint_even_if_a_worker_receives_it_late() -> No
 
 
 @pytest.mark.parametrize(("was_committed", "taken"), [(True, [20]), (False, [13, 20])])
-def test_checkpoint_is_repeated_only_if_it_has_lost_a_writer(was_committed: bool, taken: list[int]) -> None:
+def test_checkpoint_is_repeated_only_if_it_has_lost_a_writer(
+    was_committed: bool, taken: list[int]
+) -> None:
     ring = Ring(every_steps=10)
     ring.run(11)
     if was_committed:
@@ -104,14 +125,22 @@ def test_worker_waits_for_a_ring_during_half_of_its_grace_period() -> None:
     assert (worker.is_unsaved(0.0, 7), worker.remaining_grace(0.0)) == (False, math.inf)
     worker.leave_requested(0.0, 7)
     worker.committed(7)
-    assert [worker.is_unsaved(*at) for at in ((1.0, 7), (1.0, 8), (16.0, 8))] == [False, True, False]
+    assert [worker.is_unsaved(*at) for at in ((1.0, 7), (1.0, 8), (16.0, 8))] == [
+        False,
+        True,
+        False,
+    ]
     assert 0.0 < worker.remaining_grace(20.0) < 10.0
 
 
 def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
     worker = CheckpointRequests(None, GRACE, 0.0)
     worker.leave_requested(0.0, 7)
-    assert (worker.is_unsaved(0.0, 7), worker.is_unwritten(0.0), worker.is_urgent(29.0)) == (False, False, False)
+    assert (worker.is_unsaved(0.0, 7), worker.is_unwritten(0.0), worker.is_urgent(29.0)) == (
+        False,
+        False,
+        False,
+    )
 
 
 def test_checkpoint_of_discarded_steps_does_not_count_as_saved() -> None:

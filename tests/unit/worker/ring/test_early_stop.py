@@ -7,13 +7,20 @@ import pytest
 
 from reknit.job.sampling.micro_batch_assignment import covers, split
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import NEVER, SaveStatus, StepDecision, StepRequests
+from reknit.worker.ring.collective.step_agreement import (
+    NEVER,
+    SaveStatus,
+    StepDecision,
+    StepRequests,
+)
 from reknit.worker.ring.protocol import recovery_plan
 
 RING = ["a", "b", "c"]
 
 
-def requests_of(worker: str, since: int, *, left_loop: bool, draining: bool = False) -> StepRequests:
+def requests_of(
+    worker: str, since: int, *, left_loop: bool, draining: bool = False
+) -> StepRequests:
     """Build a worker's step requests. `since` is the step at which its script started."""
     return StepRequests(
         chain=7,
@@ -65,7 +72,8 @@ def decision(*requests: StepRequests) -> StepDecision:
             ],
             False,
         ),
-        # Among scripts that started at the same step, one break (such as a time limit) ends the run.
+        # Among scripts that started at the same step, one break (such as a time limit) ends the
+        # run.
         (
             [
                 requests_of("a", 0, left_loop=True),
@@ -95,7 +103,9 @@ def decision(*requests: StepRequests) -> StepDecision:
         ([requests_of(w, 0, left_loop=w == "a", draining=True) for w in RING], True),
     ],
 )
-def test_break_ends_run_only_for_longest_running_scripts(requests: list[StepRequests], ends_run: bool) -> None:
+def test_break_ends_run_only_for_longest_running_scripts(
+    requests: list[StepRequests], ends_run: bool
+) -> None:
     decided = decision(*requests)
     assert decided.ends_run is ends_run
     assert decided.left_loop == frozenset().union(*(w.left_loop for w in requests))
@@ -105,10 +115,16 @@ def test_break_ends_run_only_for_longest_running_scripts(requests: list[StepRequ
         assert covers(decided.owners, 8)
         assert not {r.worker for r in decided.owners} & decided.left_loop
         kept = {r.worker: r for r in split(8, RING)}
-        assert all(r.first <= kept[r.worker].first and r.end >= kept[r.worker].end for r in decided.owners)
+        assert all(
+            r.first <= kept[r.worker].first and r.end >= kept[r.worker].end for r in decided.owners
+        )
 
 
 def test_decision_is_unchanged_when_no_worker_breaks() -> None:
-    requests = msgspec.structs.replace(requests_of("a", 0, left_loop=False), saving=SaveStatus(is_due=True))
-    usual = step_agreement.decide(requests, split(8, RING), 8, generation=1, ring=RING, current=RING)
+    requests = msgspec.structs.replace(
+        requests_of("a", 0, left_loop=False), saving=SaveStatus(is_due=True)
+    )
+    usual = step_agreement.decide(
+        requests, split(8, RING), 8, generation=1, ring=RING, current=RING
+    )
     assert decision(requests) == usual

@@ -17,19 +17,30 @@ def test_joining_worker_publishes_unstored_orders() -> None:
         (Range(worker="a", first=0, end=1),),
     )
     for step in range(4):
-        member.add_order(step, OrderDrawn(run="r", epoch=step, worker="a", digest=1, batches=1, samples=1, distinct=1))
+        member.add_order(
+            step,
+            OrderDrawn(run="r", epoch=step, worker="a", digest=1, batches=1, samples=1, distinct=1),
+        )
     for step in range(3):
-        member.add(Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
+        member.add(
+            Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
+            publish=False,
+        )
     member.mark_stored(0)
     joining.merge(member.export())
     joining.flush()
-    assert [(one.first, one.last, [order.epoch for order in one.orders]) for one in log] == [(1, 2, [1, 2])]
+    assert [(one.first, one.last, [order.epoch for order in one.orders]) for one in log] == [
+        (1, 2, [1, 2])
+    ]
 
 
 def test_queue_covers_only_stored_and_queued_steps() -> None:
     queue, owners = LedgerQueue("r", 1, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
     for step in (3, 4):
-        queue.add(Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
+        queue.add(
+            Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
+            publish=False,
+        )
     assert (queue.covers(3, 5), queue.covers(0, 5), queue.covers(3, 6)) == (True, False, False)
     queue.mark_stored(2)
     assert queue.covers(0, 5)
@@ -37,7 +48,9 @@ def test_queue_covers_only_stored_and_queued_steps() -> None:
 
 def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
     queue, owners = LedgerQueue("r", 2, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
-    queue.add(Record(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False)
+    queue.add(
+        Record(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False
+    )
     queue.mark_stored(0)
     assert not queue.covers(0, 1)
 
@@ -45,5 +58,13 @@ def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
 def test_committed_step_keeps_the_field_names_that_checkpoints_store() -> None:
     decision = StepDecision((), left_loop=frozenset("a"), ends_run=True, accumulates=True)
     stored = msgpack_codec.unpack(msgpack_codec.encode(Committed(3, 1, (), decision, 0, 0)))
-    assert list(stored) == ["step", "generation", "owners", "settled", "chain", "computed_again", "dead"]
+    assert list(stored) == [
+        "step",
+        "generation",
+        "owners",
+        "settled",
+        "chain",
+        "computed_again",
+        "dead",
+    ]
     assert list(stored["settled"]) == ["owners", "away", "over", "goes_on"]

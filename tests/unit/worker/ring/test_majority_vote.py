@@ -6,11 +6,20 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.worker.ring.protocol.verification import Ballot, Diverged, Mismatch, find_minority, majority_vote
+from reknit.worker.ring.protocol.verification import (
+    Ballot,
+    Diverged,
+    Mismatch,
+    find_minority,
+    majority_vote,
+)
 
 
 def ballots(text: str) -> list[Ballot]:
-    """Parse ballots such as `a=1 b=2~ c=0`. `~` marks unverified state copied from a peer, and 0 a missing digest."""
+    """Parse ballots such as `a=1 b=2~ c=0`.
+
+    `~` marks unverified state copied from a peer, and 0 a missing digest.
+    """
     found = []
     for word in text.split():
         worker, _, votes = word.partition("=")
@@ -22,7 +31,9 @@ def test_widespread_difference_is_attributed_to_script() -> None:
     ours, flipped, stepped = 0x0102030405060708, 0x0102030405060799, 0x1112131415161708
     others = [Ballot("a", 1, sketch=ours), Ballot("b", 1, sketch=ours)]
     for sketch, by in ((flipped, "majority"), (stepped, "script"), (0, "majority")):
-        (wrong,) = majority_vote("weights", "in step 5", [*others, Ballot("c", 2, sketch=sketch)]).wrong
+        (wrong,) = majority_vote(
+            "weights", "in step 5", [*others, Ballot("c", 2, sketch=sketch)]
+        ).wrong
         assert (wrong.worker, wrong.by) == ("c", by)
 
 
@@ -51,7 +62,11 @@ def test_majority_vote_identifies_diverged_workers(votes, right, wrong):
         assert find_minority("weights", "in step 7", ballots(votes)) == ()
         return
     verdict = majority_vote("weights", "in step 7", ballots(votes))
-    assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.need_digest) == (right, wrong, ())
+    assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.need_digest) == (
+        right,
+        wrong,
+        (),
+    )
     assert all(w.right == right and w.what == "weights" for w in verdict.wrong)
 
 
@@ -117,7 +132,9 @@ def test_verdict_names_exactly_differing_workers(members):
         missing = {b.worker for b in members if not b.digest}
         assert set(verdict.need_digest) <= missing
         return
-    assert {w.worker for w in verdict.wrong} == {b.worker for b in members if b.digest not in (0, verdict.right)}
+    assert {w.worker for w in verdict.wrong} == {
+        b.worker for b in members if b.digest not in (0, verdict.right)
+    }
     reported = [b for b in members if b.digest]
     assert not reported or any(b.digest == verdict.right for b in reported)
 

@@ -1,4 +1,6 @@
-"""Scenario tables for the ring protocol: first for a single machine, then for a simulated cluster."""
+"""Scenario tables for the ring protocol: first for a single machine, then for a simulated
+cluster.
+"""
 
 from __future__ import annotations
 
@@ -41,21 +43,31 @@ from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 # -------------------------------------------------------------------------------------------------- A single machine
 
 
-def world(generation: int, names: str, status: str = "running", *, run: str = "run", planned: bool = False) -> ev.Event:
-    members = tuple(Member(worker=name, incarnation=1, node=name, pid=7, address="") for name in names)
+def world(
+    generation: int, names: str, status: str = "running", *, run: str = "run", planned: bool = False
+) -> ev.Event:
+    members = tuple(
+        Member(worker=name, incarnation=1, node=name, pid=7, address="") for name in names
+    )
     return ev.MembershipChanged(WorldChanged(generation, run, status, members, planned=planned))
 
 
 def training_worker() -> RingProtocol:
     """Return worker a of the ring "abc" in generation 2, in the all-reduce of step 0."""
-    config = Config(run="run", worker="a", node="a", slots=6, checkpoints=CheckpointSchedule(), grace=30)
-    state = RingProtocol(config, DataQueries(lambda _: 6), Shape(()), incarnation=1, total=10, now=0)
+    config = Config(
+        run="run", worker="a", node="a", slots=6, checkpoints=CheckpointSchedule(), grace=30
+    )
+    state = RingProtocol(
+        config, DataQueries(lambda _: 6), Shape(()), incarnation=1, total=10, now=0
+    )
     state.handle(ev.StateRestored(0, 0), 0)
     state.handle(world(2, "abc"), 0)
     assert isinstance(state.next_operation(0), op.Connect)
     state.handle(ev.Connected(), 0)
     report = state.next_operation(0).report
-    state.handle(ev.ReportsReceived(tuple(dataclasses.replace(report, worker=name) for name in "abc")), 0)
+    state.handle(
+        ev.ReportsReceived(tuple(dataclasses.replace(report, worker=name) for name in "abc")), 0
+    )
     assert isinstance(state.next_operation(0), op.AllReduce)
     state.handle(ev.StepStarted(0), 0)
     state.take_effects()
@@ -76,15 +88,35 @@ TRANSITIONS = {
     "unexplained break": ([BROKEN], [REPORT], None, tasks.Compute),
     "break before a change": ([BROKEN, world(3, "ab")], [REPORT, ABORT], op.Connect, tasks.Compute),
     "break after a change": ([world(3, "ab"), BROKEN], [ABORT], op.Connect, tasks.Compute),
-    "break during a graceful change": ([world(3, "abcd", planned=True), BROKEN], [], op.Connect, tasks.Compute),
-    "death notice": ([ev.DeathsReported((ConfirmedExit("c", 7, 2),)), BROKEN], [ABORT], op.Connect, tasks.Compute),
-    "stale death notice": ([ev.DeathsReported((ConfirmedExit("c", 7, 1),))], [], op.AllReduce, tasks.Compute),
+    "break during a graceful change": (
+        [world(3, "abcd", planned=True), BROKEN],
+        [],
+        op.Connect,
+        tasks.Compute,
+    ),
+    "death notice": (
+        [ev.DeathsReported((ConfirmedExit("c", 7, 2),)), BROKEN],
+        [ABORT],
+        op.Connect,
+        tasks.Compute,
+    ),
+    "stale death notice": (
+        [ev.DeathsReported((ConfirmedExit("c", 7, 1),))],
+        [],
+        op.AllReduce,
+        tasks.Compute,
+    ),
     "eviction": ([world(3, "bc"), CANCELLED], [ABORT], None, tasks.Rejoin),
     "pause": ([world(3, "a", "paused"), CANCELLED], [ABORT], None, tasks.Compute),
     "end of the run": ([world(3, "", "finished"), CANCELLED], [ABORT], op.Stop, tasks.Leave),
     "leave request": ([ev.LeaveRequested("drain")], ["WorkerLeaving"], op.AllReduce, tasks.Compute),
     "copy request": ([ev.CopyRequested(tasks.CopyRequest(0))], [], op.AllReduce, tasks.Copy),
-    "copy request for a later step": ([ev.CopyRequested(tasks.CopyRequest(1))], [], op.AllReduce, tasks.Compute),
+    "copy request for a later step": (
+        [ev.CopyRequested(tasks.CopyRequest(1))],
+        [],
+        op.AllReduce,
+        tasks.Compute,
+    ),
     "close": ([ev.Closed(), CANCELLED], [ABORT], op.Stop, tasks.Compute),
 }
 
@@ -95,7 +127,11 @@ def test_training_worker_reacts_to_events(name: str) -> None:
     state = training_worker()
     for event in events:
         state.handle(event, 0)
-    emitted = [e.event if isinstance(e, op.Publish) else e for e in state.take_effects() if not isinstance(e, op.Wake)]
+    emitted = [
+        e.event if isinstance(e, op.Publish) else e
+        for e in state.take_effects()
+        if not isinstance(e, op.Wake)
+    ]
     assert [type(effect).__name__ for effect in emitted] == effects
     assert type(state.next_operation(0)) is (operation or type(None))
     assert type(state.next_task(0)) is task
@@ -116,7 +152,9 @@ def test_worker_must_resume_if_only_its_peers_stop_before_the_last_step(
     state = training_worker()
     for event in events:
         state.handle(event, 0)
-    commit = Committed(step, 2, (), StepDecision((), leaving=frozenset("bc"), stop=True), chain=0, computed_again=0)
+    commit = Committed(
+        step, 2, (), StepDecision((), leaving=frozenset("bc"), stop=True), chain=0, computed_again=0
+    )
     state.log.append(tasks.Result(commit=commit, buffer=None, shape=Shape(())))
     assert (Status(state).total, Status(state).must_resume) == (step + 1, must_resume)
 
@@ -159,11 +197,15 @@ def test_restored_state_is_ignored_when_a_later_handshake_has_started_a_sync() -
     assert isinstance(state.next_operation(0), op.Connect)
     state.handle(ev.Connected(), 0)
     own = state.next_operation(0).report
-    state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b", current=True, held=149))), 0)
+    state.handle(
+        ev.ReportsReceived((own, dataclasses.replace(own, worker="b", current=True, held=149))), 0
+    )
     assert isinstance(state.next_operation(0), op.FetchState)
     state.take_effects()
 
-    announcement = CheckpointRestored(run="run", checkpoint="old", step=100, worker="a", generation=3, chain=0)
+    announcement = CheckpointRestored(
+        run="run", checkpoint="old", step=100, worker="a", generation=3, chain=0
+    )
     state.handle(ev.StateRestored(100, 0, announcement=announcement), 0)
     assert (state.log.step, state.joining.syncing, state.joining.up_to_date) == (150, True, False)
     assert not any(isinstance(effect, op.Publish) for effect in state.take_effects())
@@ -174,16 +216,22 @@ def test_handshake_is_repeated_when_a_worker_discards_its_state_after_reporting_
     own = start_handshake(state, 3, "ab")
     state.divergence.discard_state("diverged", Mismatch("a", "weights", 1, 2, "majority"))
     state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b"))), 0)
-    assert any(isinstance(getattr(effect, "event", None), RingBroken) for effect in state.take_effects())
+    assert any(
+        isinstance(getattr(effect, "event", None), RingBroken) for effect in state.take_effects()
+    )
     assert not start_handshake(state, 4, "ab").current
 
 
 @pytest.mark.parametrize(("held", "total"), [(4, 5), (5, 10)])
-def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(held: int, total: int) -> None:
+def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(
+    held: int, total: int
+) -> None:
     state = training_worker()
     own = start_handshake(state, 3, "abc")
     interrupted = dataclasses.replace(own, worker="b", held=4, total=5, interrupted=True)
-    state.handle(ev.ReportsReceived((own, interrupted, dataclasses.replace(own, worker="c", held=held))), 0)
+    state.handle(
+        ev.ReportsReceived((own, interrupted, dataclasses.replace(own, worker="c", held=held))), 0
+    )
     assert (state.log.total, Status(state).must_resume) == (total, total < 10)
 
 
@@ -200,7 +248,9 @@ def test_interrupted_worker_fails_when_it_catches_up_with_a_later_step() -> None
     state = training_worker()
     state.stepping.end_run_before(0, frozenset(), interrupted=True)
     commit = Committed(0, 3, (), StepDecision(()), chain=0, computed_again=0)
-    state.handle(ev.CatchUpResultReceived(tasks.Result(commit=commit, buffer=None, shape=Shape(()))), 0)
+    state.handle(
+        ev.CatchUpResultReceived(tasks.Result(commit=commit, buffer=None, shape=Shape(()))), 0
+    )
     assert "the other workers have continued" in str(Status(state).error)
     assert not state.log.results
 
@@ -219,7 +269,9 @@ def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
     state = training_worker()
     state.handle(ev.StepStarted(0), 0)
     while isinstance(task := state.next_task(0), tasks.Compute):
-        state.handle(ev.SlotsComputed(task.step, SlotSum(task.slot, task.slot + 1, b""), urgent=False), 0)
+        state.handle(
+            ev.SlotsComputed(task.step, SlotSum(task.slot, task.slot + 1, b""), urgent=False), 0
+        )
     assert state.take_effects() == []
     state.handle(ev.DigestComputed(0, 1), 0)
     assert state.take_effects() == [op.Wake()]
@@ -227,7 +279,9 @@ def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
 
 def test_only_the_runtime_reaches_past_the_read_only_status() -> None:
     sources = Path(reknit.worker.__file__).parent.rglob("*.py")
-    assert {path.parent.name for path in sources if re.search(r"driver\.protocol\b", path.read_text())} == {"runtime"}
+    assert {
+        path.parent.name for path in sources if re.search(r"driver\.protocol\b", path.read_text())
+    } == {"runtime"}
 
 
 # ----------------------------------------------------------------------------------------------- A simulated cluster
@@ -245,7 +299,9 @@ def committed(name: str, step: int) -> When:
 
 
 def in_stage(name: str, stage: Stage, generation: int = 1) -> When:
-    return lambda c: (c[name].state.stages.current, c[name].state.membership.generation) == (stage, generation)
+    return lambda c: (
+        (c[name].state.stages.current, c[name].state.membership.generation) == (stage, generation)
+    )
 
 
 def report_death(cluster: Cluster, name: str) -> None:
@@ -256,7 +312,9 @@ def report_death(cluster: Cluster, name: str) -> None:
 
 
 def sending_result(name: str, step: int) -> When:
-    """The worker has queued the final message of this step, and the next worker has not received it."""
+    """The worker has queued the final message of this step, and the next worker has not received
+    it.
+    """
     return lambda c: any(
         isinstance(m[1], StepDecision) and m[0][0][0] == step
         for m in c[name].links.outgoing
@@ -266,38 +324,61 @@ def sending_result(name: str, step: int) -> When:
 
 @dataclasses.dataclass
 class Scenario:
-    """Faults in the ring "abcd", in which each worker starts with two slots, and their expected effects."""
+    """Faults in the ring "abcd", in which each worker starts with two slots, and their expected
+    effects.
+    """
 
     faults: list[tuple[When, Callable[[Cluster, str], None], str]]
     done: str  # The workers that complete the run.
     recomputed: set[int]  # The only slots that may be computed twice.
     resent: bool | None = None  # Whether a result is sent again; None: it depends on the schedule.
     transfers: str = ""  # The only workers that may load a copy of the state.
-    breaks: bool | None = None  # Whether a broken link is reported; None: it depends on the schedule.
+    # Whether a broken link is reported; None: it depends on the schedule.
+    breaks: bool | None = None
 
 
-KILL, RESET, EVICT, JOIN, DRAIN = Cluster.kill, Cluster.reset_link, Cluster.evict, Cluster.start, Cluster.drain
+KILL, RESET, EVICT, JOIN, DRAIN = (
+    Cluster.kill,
+    Cluster.reset_link,
+    Cluster.evict,
+    Cluster.start,
+    Cluster.drain,
+)
 SCENARIOS = {
     "no failure": Scenario([], "abcd", recomputed=set(), resent=False, breaks=False),
-    "failure before a result exists": Scenario([(computed("b", 3), KILL, "b")], "acd", recomputed={2, 3}),
+    "failure before a result exists": Scenario(
+        [(computed("b", 3), KILL, "b")], "acd", recomputed={2, 3}
+    ),
     "failure after a result exists": Scenario(
         [(sending_result("a", 3), KILL, "a")], "bcd", recomputed=set(), resent=True
     ),
     "failure of the only worker with the result": Scenario(
         [(sending_result("d", 3), KILL, "d")], "abc", recomputed={6, 7}, resent=False
     ),
-    "two failures at once": Scenario([(computed("b", 3), KILL, "bc")], "ad", recomputed={2, 3, 4, 5}),
-    "failure of all but one": Scenario([(computed("b", 3), KILL, "abd")], "c", recomputed={0, 1, 2, 3, 6, 7}),
+    "two failures at once": Scenario(
+        [(computed("b", 3), KILL, "bc")], "ad", recomputed={2, 3, 4, 5}
+    ),
+    "failure of all but one": Scenario(
+        [(computed("b", 3), KILL, "abd")], "c", recomputed={0, 1, 2, 3, 6, 7}
+    ),
     "failure while connecting": Scenario(
-        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.CONNECTING, 2), KILL, "c")], "ad", {2, 3, 4, 5}
+        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.CONNECTING, 2), KILL, "c")],
+        "ad",
+        {2, 3, 4, 5},
     ),
     "failure during the handshake": Scenario(
-        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.HANDSHAKE, 2), KILL, "c")], "ad", {2, 3, 4, 5}
+        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.HANDSHAKE, 2), KILL, "c")],
+        "ad",
+        {2, 3, 4, 5},
     ),
     "failure of the worker that resends the result": Scenario(
-        [(sending_result("a", 3), KILL, "a"), (in_stage("d", Stage.RESENDING, 2), KILL, "d")], "bc", {0, 1, 6, 7}
+        [(sending_result("a", 3), KILL, "a"), (in_stage("d", Stage.RESENDING, 2), KILL, "d")],
+        "bc",
+        {0, 1, 6, 7},
     ),
-    "failure during the final check": Scenario([(in_stage("b", Stage.FINAL_CHECK), KILL, "b")], "acd", set()),
+    "failure during the final check": Scenario(
+        [(in_stage("b", Stage.FINAL_CHECK), KILL, "b")], "acd", set()
+    ),
     "link reset": Scenario([(computed("b", 3), RESET, "b")], "abcd", recomputed=set(), breaks=True),
     "graceful leave": Scenario([(committed("b", 1), DRAIN, "b")], "acd", set(), resent=False),
     "join": Scenario([(committed("a", 1), JOIN, "e")], "abcde", set(), transfers="e"),
@@ -307,9 +388,13 @@ SCENARIOS = {
         recomputed=set(),
         breaks=False,
     ),
-    "eviction and return": Scenario([(computed("b", 1), EVICT, "b")], "abcd", {2, 3}, transfers="b"),
+    "eviction and return": Scenario(
+        [(computed("b", 1), EVICT, "b")], "abcd", {2, 3}, transfers="b"
+    ),
     "stale generation": Scenario(
-        [(computed("b", 1), KILL, "b"), (committed("a", 3), Cluster.redeliver_old_generation, "a")], "acd", {2, 3}
+        [(computed("b", 1), KILL, "b"), (committed("a", 3), Cluster.redeliver_old_generation, "a")],
+        "acd",
+        {2, 3},
     ),
     "failure without the broker": Scenario([(computed("b", 3), report_death, "b")], "acd", {2, 3}),
 }
@@ -317,7 +402,10 @@ SCENARIOS = {
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_cluster_completes_scenario(name: str) -> None:
-    """The cluster also checks the invariants throughout. Each seed is a different thread schedule."""
+    """The cluster also checks the invariants throughout.
+
+    Each seed is a different thread schedule.
+    """
     scenario = SCENARIOS[name]
     for seed in range(5):
         cluster = Cluster("abcd", seed)
@@ -328,7 +416,9 @@ def test_cluster_completes_scenario(name: str) -> None:
         workers = cluster.workers.values()
         assert "".join(w.name for w in workers if w.outcome == "done") == scenario.done, cluster
         assert {w.name for w in workers if w.loads} <= set(scenario.transfers)
-        assert {slot for (_, slot), times in cluster.computations.items() if times > 1} <= scenario.recomputed
+        assert {
+            slot for (_, slot), times in cluster.computations.items() if times > 1
+        } <= scenario.recomputed
         assert scenario.resent in (None, cluster.resent > 0)
         assert scenario.breaks in (None, bool(cluster.events(RingBroken)))
         assert bool(cluster.events(RingRepaired)) != cluster.broker_is_up
@@ -338,8 +428,13 @@ def test_cluster_completes_scenario(name: str) -> None:
 # ------------------------------------------------------------------------------- Mismatches in redundant computation
 
 
-def differs(workers: str, *, since: int = 0, times: int | None = None, **digests: int | str) -> Callable[[], Tamper]:
-    """These workers report other digests from a step on. By default, each gradient digest is a new one."""
+def differs(
+    workers: str, *, since: int = 0, times: int | None = None, **digests: int | str
+) -> Callable[[], Tamper]:
+    """These workers report other digests from a step on.
+
+    By default, each gradient digest is a new one.
+    """
 
     def create() -> Tamper:
         calls = itertools.count()
@@ -359,16 +454,25 @@ def differs(workers: str, *, since: int = 0, times: int | None = None, **digests
 
 ALWAYS, ONCE = differs("abcd"), differs("b", since=2, times=1)
 ONE_PROCESS, HALF_OF_THE_PROCESSES = differs("b", gradient=7), differs("cd", gradient=7)
-OTHER_DATA, SKIPPED = differs("b", since=4, batch=7), differs("b", since=4, gradient=NO_GRADIENT, caught="MemoryError")
+OTHER_DATA, SKIPPED = (
+    differs("b", since=4, batch=7),
+    differs("b", since=4, gradient=NO_GRADIENT, caught="MemoryError"),
+)
 
 MISMATCHES = {
-    # Whether gradients are exact, the differences, the errors by worker, and whether the run is marked as inexact.
+    # Whether gradients are exact, the differences, the errors by worker, and whether the run is
+    # marked as inexact.
     "no mismatch": (False, [], {}, False),
     "always": (False, [ALWAYS], {}, True),
     "once": (False, [ONCE], {}, True),
     "one process": (False, [ONE_PROCESS], {}, True),
     "half of the processes": (False, [HALF_OF_THE_PROCESSES], {}, True),
-    "other data after the run was marked": (False, [ALWAYS, OTHER_DATA], {"b": "RefusedByJob"}, True),
+    "other data after the run was marked": (
+        False,
+        [ALWAYS, OTHER_DATA],
+        {"b": "RefusedByJob"},
+        True,
+    ),
     "skipped slot after the run was marked": (False, [ALWAYS, SKIPPED], {"b": "UsageError"}, True),
     "always, with exact gradients": (True, [ALWAYS], {}, True),
     "once, with exact gradients": (True, [ONCE], {"b": "RefusedByJob"}, False),
@@ -382,15 +486,21 @@ def test_cluster_handles_mismatch_in_redundant_computation(name: str) -> None:
     for seed in range(3):
         tampers = [create() for create in differences]
 
-        def tamper(worker: str, event: ev.SlotAudited, tampers: list[Tamper] = tampers) -> ev.SlotAudited:
+        def tamper(
+            worker: str, event: ev.SlotAudited, tampers: list[Tamper] = tampers
+        ) -> ev.SlotAudited:
             for one in tampers:
                 event = one(worker, event)
             return event
 
         cluster = Cluster("abcd", seed, exact_gradients=exact, tamper=tamper)
         cluster.finish()
-        assert {w.name: w.outcome for w in cluster.workers.values() if w.outcome != "done"} == errors, cluster
+        assert {
+            w.name: w.outcome for w in cluster.workers.values() if w.outcome != "done"
+        } == errors, cluster
         assert {event.worker for event in cluster.events(WorkerDiverged)} <= errors.keys()
         assert bool(cluster.events(RingBroken)) <= bool(errors)
         reports = [event.difference for event in cluster.events(JobInexact)]
-        assert ["use_deterministic_algorithms" in report for report in reports] == ([not exact] if marked else [])
+        assert ["use_deterministic_algorithms" in report for report in reports] == (
+            [not exact] if marked else []
+        )

@@ -1,6 +1,7 @@
 """Seeded histories of several protocol machines with random faults and random thread schedules.
 
-`support.ring.protocol_cluster` checks the invariants. Set ``REKNIT_HISTORIES=20000`` to run more histories.
+`support.ring.protocol_cluster` checks the invariants. Set ``REKNIT_HISTORIES=20000`` to run more
+histories.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ def inject_fault(cluster: Cluster, new_name: str) -> None:
     if not cluster.members or cluster.final_ring:
         return
     victim = cluster.rng.choice(cluster.members)
-    fault = cluster.rng.choice(["kill", "kill", "evict", "drain", "reset", "join", "join", "stale", "plan", "plan"])
+    fault = cluster.rng.choice(
+        ["kill", "kill", "evict", "drain", "reset", "join", "join", "stale", "plan", "plan"]
+    )
     if fault == "join":
         cluster.start(new_name)
     elif fault == "plan":
@@ -58,11 +61,16 @@ def test_protocol_keeps_invariants_under_random_faults() -> None:
     coverage = {
         "resent result": sum(cluster.resent > 0 for cluster in clusters),
         "recomputed slot": sum(max(cluster.computations.values()) > 1 for cluster in clusters),
-        "state transfer": sum(any(w.loads for w in cluster.workers.values()) for cluster in clusters),
-        "return": sum(
-            any(w.state.membership.incarnation > 1 for w in cluster.workers.values()) for cluster in clusters
+        "state transfer": sum(
+            any(w.loads for w in cluster.workers.values()) for cluster in clusters
         ),
-        "drain": sum(any(w.outcome == "left" for w in cluster.workers.values()) for cluster in clusters),
+        "return": sum(
+            any(w.state.membership.incarnation > 1 for w in cluster.workers.values())
+            for cluster in clusters
+        ),
+        "drain": sum(
+            any(w.outcome == "left" for w in cluster.workers.values()) for cluster in clusters
+        ),
     }
     assert min(coverage.values()) > HISTORIES / 20, coverage
 
@@ -79,7 +87,11 @@ def play_interruption(seed: int) -> Cluster:
             cluster.start(new_name)
             inject_fault(cluster, new_name.upper())
         cluster.run_until_idle()
-        stuck = [w.name for w in cluster.members if not cluster.final_ring or w.name in cluster.final_ring]
+        stuck = [
+            w.name
+            for w in cluster.members
+            if not cluster.final_ring or w.name in cluster.final_ring
+        ]
         assert not stuck, f"no progress: {stuck} did not finish"
     except Exception as error:
         error.add_note(f"seed {seed}\n{cluster}")
@@ -88,14 +100,18 @@ def play_interruption(seed: int) -> Cluster:
 
 
 def test_members_agree_on_the_last_step_when_workers_join_an_interrupted_run() -> None:
-    workers = [worker for seed in range(HISTORIES) for worker in play_interruption(seed).workers.values()]
+    workers = [
+        worker for seed in range(HISTORIES) for worker in play_interruption(seed).workers.values()
+    ]
     assert any(worker.outcome == "interrupted" and worker.loads for worker in workers)
     assert all(worker.state.log.step == STEPS for worker in workers if worker.outcome == "done")
 
 
 def split_all_slots_again(patch: pytest.MonkeyPatch) -> None:
     def reassign(_known, ring, current, slots, spares=()):
-        return tuple(r for r in split(slots, [w for w in ring if w in current]) if r.end > r.first), slots
+        return tuple(
+            r for r in split(slots, [w for w in ring if w in current]) if r.end > r.first
+        ), slots
 
     patch.setattr(recovery_plan, "reassign_slots", reassign)
 

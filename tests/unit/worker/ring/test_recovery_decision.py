@@ -1,4 +1,6 @@
-"""Table-driven and property-based tests for the recovery handshake's decision and for slot reassignment."""
+"""Table-driven and property-based tests for the recovery handshake's decision and for slot
+reassignment.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +35,26 @@ def entry(worker: str, held: int, **fields) -> Report:
     ("known", "ring", "spares", "reassigned", "orphans"),
     [
         ("a:0-4 b:4-8", "a b", "", "a:0-4 b:4-8", 0),
-        ("a:0-3 b:3-6 c:6-8", "a c", "", "a:0-5 c:5-8", 3),  # The extra slot goes to the left neighbor.
+        # The extra slot goes to the left neighbor.
+        ("a:0-3 b:3-6 c:6-8", "a c", "", "a:0-5 c:5-8", 3),
         ("a:0-3 b:3-6 c:6-8", "b c", "", "b:0-6 c:6-8", 3),  # The first worker died.
         ("a:0-3 b:3-6 c:6-8", "a b", "", "a:0-3 b:3-8", 2),  # The last worker died.
         ("a:0-2 b:2-4 c:4-6 d:6-8", "a d", "", "a:0-4 d:4-8", 4),  # Two neighbors died.
         ("a:0-2 b:2-4 c:4-6 d:6-8", "c", "", "c:0-8", 6),  # All but one died.
-        ("a:0-3 b:3-6 c:6-8", "a s c", "s", "a:0-3 s:3-6 c:6-8", 3),  # A spare takes the dead worker's position.
-        ("a:0-3 b:3-6 c:6-8", "a c s", "s", "a:0-5 c:5-8", 3),  # A spare at another position gets no slots.
+        # A spare takes the dead worker's position.
+        ("a:0-3 b:3-6 c:6-8", "a s c", "s", "a:0-3 s:3-6 c:6-8", 3),
+        # A spare at another position gets no slots.
+        ("a:0-3 b:3-6 c:6-8", "a c s", "s", "a:0-5 c:5-8", 3),
         ("a:0-4 b:4-8", "s", "s", "s:0-8", 8),  # Only a spare is left.
         # A reordered ring is split again; b keeps its slots.
         ("a:0-3 b:3-6 c:6-8", "c b a", "", "c:0-3 b:3-6 a:6-8", 5),
     ],
 )
 def test_orphaned_slots_are_reassigned_to_neighbors(known, ring, spares, reassigned, orphans):
-    assert reassign_slots(ranges(known), ring.split(), ring.split(), 8, spares.split()) == (ranges(reassigned), orphans)
+    assert reassign_slots(ranges(known), ring.split(), ring.split(), 8, spares.split()) == (
+        ranges(reassigned),
+        orphans,
+    )
 
 
 @given(st.integers(1, 40), st.integers(1, 10), st.data())
@@ -57,7 +65,9 @@ def test_reassignment_covers_all_slots_and_keeps_survivors_slots(slots, count, d
     ring = [w for w in workers if w in alive]
     reassigned, orphans = reassign_slots(known, ring, ring, slots)
     assert micro_batch_assignment.covers(reassigned, slots)
-    assert [r.worker for r in reassigned] == [w for w in ring if w in {r.worker for r in reassigned}]
+    assert [r.worker for r in reassigned] == [
+        w for w in ring if w in {r.worker for r in reassigned}
+    ]
     kept = {r.worker: r for r in known if r.worker in alive}
     for worker, r in kept.items():
         now = next(h for h in reassigned if h.worker == worker)
@@ -67,8 +77,18 @@ def test_reassignment_covers_all_slots_and_keeps_survivors_slots(slots, count, d
 
 def test_nothing_is_resent_when_all_workers_are_at_same_step():
     owners = ranges("a:0-4 b:4-8")
-    d = plan_recovery([entry("a", 6, owners=owners), entry("b", 6, owners=owners, computed=(4, 5))], 8, 3)
-    assert (d.furthest, d.step, d.donor, d.lacking, d.owners, d.orphans, d.kept) == (6, 7, "", (), owners, 0, 2)
+    d = plan_recovery(
+        [entry("a", 6, owners=owners), entry("b", 6, owners=owners, computed=(4, 5))], 8, 3
+    )
+    assert (d.furthest, d.step, d.donor, d.lacking, d.owners, d.orphans, d.kept) == (
+        6,
+        7,
+        "",
+        (),
+        owners,
+        0,
+        2,
+    )
 
 
 def test_latest_result_is_resent_to_worker_that_lacks_it():
@@ -91,7 +111,9 @@ def test_worker_two_results_behind_resyncs():
 
 def test_dead_workers_slots_go_to_neighbors():
     owners = ranges("a:0-3 x:3-6 b:6-8")
-    d = plan_recovery([entry("a", 6, owners=owners, computed=(0, 1)), entry("b", 6, owners=owners)], 8, 3)
+    d = plan_recovery(
+        [entry("a", 6, owners=owners, computed=(0, 1)), entry("b", 6, owners=owners)], 8, 3
+    )
     assert (d.owners, d.orphans, d.kept) == (ranges("a:0-5 b:5-8"), 3, 2)
     assert "3 slots are recomputed" in d.description
 
@@ -108,16 +130,31 @@ def test_joining_worker_syncs_from_holder_of_latest_result():
 def test_joining_workers_are_spread_over_sources():
     owners = ranges("a:0-4 b:4-8")
     joining_workers = [entry(n, -1, current=False) for n in ("c", "d")]
-    d = plan_recovery([entry("a", 6, owners=owners), entry("b", 6, owners=owners), *joining_workers], 8, 3)
+    d = plan_recovery(
+        [entry("a", 6, owners=owners), entry("b", 6, owners=owners), *joining_workers], 8, 3
+    )
     assert {donor for _, donor in d.syncing} == {"a", "b"}
 
 
 def test_cold_start_prefers_memory_then_checkpoint_then_the_first():
     cold = {"current": False}
     assert plan_recovery([entry("a", -1, **cold), entry("b", -1, **cold)], 8, 1).leader == "a"
-    assert plan_recovery([entry("a", -1, **cold), entry("b", -1, restorable=40, **cold)], 8, 1).leader == "b"
-    assert plan_recovery([entry("a", -1, restorable=40, **cold), entry("b", 50, memory=50, **cold)], 8, 1).leader == "b"
-    assert plan_recovery([entry("a", -1, restorable=60, **cold), entry("b", 50, memory=50, **cold)], 8, 1).leader == "a"
+    assert (
+        plan_recovery([entry("a", -1, **cold), entry("b", -1, restorable=40, **cold)], 8, 1).leader
+        == "b"
+    )
+    assert (
+        plan_recovery(
+            [entry("a", -1, restorable=40, **cold), entry("b", 50, memory=50, **cold)], 8, 1
+        ).leader
+        == "b"
+    )
+    assert (
+        plan_recovery(
+            [entry("a", -1, restorable=60, **cold), entry("b", 50, memory=50, **cold)], 8, 1
+        ).leader
+        == "a"
+    )
 
 
 def test_equal_initial_states_need_no_transfer():
@@ -131,14 +168,18 @@ def test_equal_initial_states_need_no_transfer():
 
 
 def test_spares_and_leaving_workers_get_no_initial_slots():
-    d = plan_recovery([entry("a", -1), entry("b", -1, role="spare"), entry("c", -1, leaving=True)], 8, 1)
+    d = plan_recovery(
+        [entry("a", -1), entry("b", -1, role="spare"), entry("c", -1, leaving=True)], 8, 1
+    )
     assert d.owners == ranges("a:0-8")
 
 
 def test_plan_of_current_generation_is_used_for_unstarted_step():
     plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
     assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 4).owners == plan.ranges
-    assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 5).owners == ranges("a:0-4 b:4-8")
+    assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 5).owners == ranges(
+        "a:0-4 b:4-8"
+    )
 
 
 def test_differing_results_without_majority_raise():
@@ -148,7 +189,9 @@ def test_differing_results_without_majority_raise():
 
 def test_minority_resyncs_from_majority():
     owners = ranges("a:0-3 b:3-6 c:6-8")
-    d = plan_recovery([entry(n, 6, owners=owners, chain=c) for n, c in (("a", 2), ("b", 1), ("c", 2))], 8, 3)
+    d = plan_recovery(
+        [entry(n, 6, owners=owners, chain=c) for n, c in (("a", 2), ("b", 1), ("c", 2))], 8, 3
+    )
     assert ([w.worker for w in d.diverged], d.up_to_date) == (["b"], {"a", "c"})
     assert "b had a different result than the majority in step 6 and resyncs" in d.description
     assert dict(d.syncing)["b"] in {"a", "c"}
@@ -169,7 +212,11 @@ def test_slots_computed_with_diverged_weights_are_reassigned():
 
 def test_missing_digest_is_requested_before_any_decision():
     owners = ranges("a:0-4 b:4-8")
-    entries = [entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2), entry("c", 6)]
+    entries = [
+        entry("a", 6, owners=owners, weights=1),
+        entry("b", 6, owners=owners, weights=2),
+        entry("c", 6),
+    ]
     d = plan_recovery(entries, 8, 3)
     assert (d.need_digest, d.diverged, d.owners, d.syncing) == (("c",), (), (), ())
     decided = plan_recovery([*entries[:2], entry("c", 6, weights=2)], 8, 3)
@@ -180,7 +227,9 @@ def test_missing_digest_is_requested_before_any_decision():
 def test_differing_weights_without_majority_raise():
     owners = ranges("a:0-4 b:4-8")
     with pytest.raises(Diverged, match=r"different weights in step 7, .*no majority"):
-        plan_recovery([entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2)], 8, 3)
+        plan_recovery(
+            [entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2)], 8, 3
+        )
 
 
 def test_weights_of_different_steps_are_not_compared():
@@ -191,14 +240,19 @@ def test_weights_of_different_steps_are_not_compared():
 
 def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
     owners = ranges("a:0-3 b:3-6 c:6-8")
-    entries = [entry(n, 6, owners=owners, chain=c, weights=w) for n, c, w in (("a", 2, 5), ("b", 1, 6), ("c", 2, 0))]
+    entries = [
+        entry(n, 6, owners=owners, chain=c, weights=w)
+        for n, c, w in (("a", 2, 5), ("b", 1, 6), ("c", 2, 0))
+    ]
     d = plan_recovery(entries, 8, 3)
     assert [(w.worker, w.what) for w in d.diverged] == [("b", "result")]
     assert d.need_digest == ()
 
 
 def test_final_states_diverge_only_against_majority():
-    three = [entry(n, 6, weights=1, state=s, finished=True) for n, s in (("a", 8), ("b", 9), ("c", 8))]
+    three = [
+        entry(n, 6, weights=1, state=s, finished=True) for n, s in (("a", 8), ("b", 9), ("c", 8))
+    ]
     assert [(w.worker, w.what) for w in plan_recovery(three, 8, 3).diverged] == [("b", "state")]
     assert plan_recovery(three[:2], 8, 3).diverged == ()
     assert recovery_plan.final_states_agree([(1, 8), (1, 9)])
@@ -225,7 +279,9 @@ digests = st.integers(0, 2)
 )
 def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
     owners = tuple(
-        r for r in micro_batch_assignment.split(8, [f"w{i}" for i in range(len(members))]) if r.end > r.first
+        r
+        for r in micro_batch_assignment.split(8, [f"w{i}" for i in range(len(members))])
+        if r.end > r.first
     )
     entries = [
         entry(f"w{i}", held, current=current, owners=owners if held == 6 else (),
@@ -265,7 +321,12 @@ def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
     owners = tuple(r for r in micro_batch_assignment.split(slots, ring) if r.end > r.first)
     leaving = frozenset(data.draw(st.lists(st.sampled_from(ring), unique=True)))
     decision = step_agreement.decide(
-        step_agreement.StepRequests(leaving=leaving), owners, slots, generation=1, ring=ring, current=frozenset(ring)
+        step_agreement.StepRequests(leaving=leaving),
+        owners,
+        slots,
+        generation=1,
+        ring=ring,
+        current=frozenset(ring),
     )
     if decision.stop:
         assert leaving >= set(ring)
@@ -278,18 +339,27 @@ def test_settle_ignores_invalid_plans():
     owners = ranges("a:0-4 b:4-8")
     args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
     good = Plan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
-    assert step_agreement.decide(step_agreement.StepRequests(plan=good), owners, 8, **args).owners == good.ranges
+    assert (
+        step_agreement.decide(step_agreement.StepRequests(plan=good), owners, 8, **args).owners
+        == good.ranges
+    )
     for bad in (
         Plan(2, 9, good.ranges),
         Plan(3, 2, ranges("a:0-2 b:2-5")),
         Plan(3, 2, ranges("a:0-2 x:2-8")),
         Plan(3, 2, ranges("b:0-4 a:4-8")),
     ):
-        assert step_agreement.decide(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners == owners
+        assert (
+            step_agreement.decide(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners
+            == owners
+        )
 
 
 SAVE_STATUSES = st.builds(
-    step_agreement.SaveStatus, taken=st.integers(0, 2), saved=st.integers(0, 2), is_due=st.booleans()
+    step_agreement.SaveStatus,
+    taken=st.integers(0, 2),
+    saved=st.integers(0, 2),
+    is_due=st.booleans(),
 )
 
 
@@ -304,7 +374,9 @@ def test_merge_is_commutative(l1, l2, c1, c2):
 def test_control_messages_round_trip_and_garbage_is_rejected():
     from reknit._utils.errors import WireError
 
-    w = step_agreement.StepRequests(Plan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7)
+    w = step_agreement.StepRequests(
+        Plan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7
+    )
     s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger=7)
     assert step_agreement.decode(step_agreement.encode(w)) == w
     assert step_agreement.decode(step_agreement.encode(s)) == s

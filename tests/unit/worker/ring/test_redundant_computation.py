@@ -28,13 +28,16 @@ ABC = ("a", "b", "c")
 
 
 def attempts(**digests: str) -> list[Attempt]:
-    """Parse attempts such as `a="x1 x1 x2"`, where the letter is the batch digest and the digit the gradient digest.
+    """Parse attempts such as `a="x1 x1 x2"`, where the letter is the batch digest and the digit the
+    gradient digest.
 
-    The digit 0 means no gradient. `-` marks a skipped micro-batch, and `+` a worker that joined later and has not been
-    verified yet.
+    The digit 0 means no gradient. `-` marks a skipped micro-batch, and `+` a worker that joined
+    later and has not been verified yet.
     """
     return [
-        Attempt(2, worker, ord(one[0]), int(one[1]) or NO_GRADIENT, left_out="-" in one, new="+" in one)
+        Attempt(
+            2, worker, ord(one[0]), int(one[1]) or NO_GRADIENT, left_out="-" in one, new="+" in one
+        )
         for worker, text in digests.items()
         for one in text.split()
     ]
@@ -112,9 +115,15 @@ def test_verdict_ignores_only_gradient_values_when_gradients_are_inexact(
 
 
 @given(st.lists(st.lists(st.integers(1, 3), min_size=1, max_size=4), min_size=1, max_size=8))
-def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(gradients: list[list[int]]) -> None:
+def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(
+    gradients: list[list[int]],
+) -> None:
     voters = [f"w{number}" for number in range(len(gradients))]
-    tries = [Attempt(0, worker, 1, one) for worker, own in zip(voters, gradients, strict=True) for one in own]
+    tries = [
+        Attempt(0, worker, 1, one)
+        for worker, own in zip(voters, gradients, strict=True)
+        for one in own
+    ]
     verdict = evaluate(tries, voters, exact_gradients=False)
     assert verdict.cause == ("kernels" if len({attempt.gradient for attempt in tries}) > 1 else "")
     assert verdict.checked == (len(voters) > 1), "joining workers would remain unproven"
@@ -131,34 +140,51 @@ def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None
 def test_description_of_inexact_gradients_names_kernels_and_not_random_numbers() -> None:
     verdict = evaluate(attempts(a="x1", b="x2"), ("a", "b"), exact_gradients=False)
     description = describe(verdict, 7, (1, 2))
-    for expected in ("slot 2 of step 7", "nondeterministic kernels", "use_deterministic_algorithms(True)", "benchmark"):
+    for expected in (
+        "slot 2 of step 7",
+        "nondeterministic kernels",
+        "use_deterministic_algorithms(True)",
+        "benchmark",
+    ):
         assert expected in description
     assert "random" not in description
 
 
 @pytest.mark.parametrize(
-    ("exact", "cause"), [((True, True), "contested"), ((True, False), "kernels"), ((False, True), "kernels")]
+    ("exact", "cause"),
+    [((True, True), "contested"), ((True, False), "kernels"), ((False, True), "kernels")],
 )
-def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(exact: tuple[bool, bool], cause: str) -> None:
+def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(
+    exact: tuple[bool, bool], cause: str
+) -> None:
     first, second = (
         StepRequests(attempts=(attempt,), exact_gradients=own)
         for attempt, own in zip(attempts(a="x1", b="x2"), exact, strict=True)
     )
     requests = step_agreement.merge(step_agreement.decode(step_agreement.encode(first)), second)
-    decision = step_agreement.decide(requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b"))
+    decision = step_agreement.decide(
+        requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b")
+    )
     assert step_agreement.decode(step_agreement.encode(decision)).audit.cause == cause
 
 
 def test_matching_slots_are_counted() -> None:
     both = [Attempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
     assert evaluate(both, ("a", "b")) == Verdict(checked=2)
-    assert evaluate([*both, Attempt(1, "a", 1, 1), Attempt(1, "a", 1, 1)], ("a", "b")).checked == 2, (
-        "a worker's comparison with itself must not count"
-    )
+    assert (
+        evaluate([*both, Attempt(1, "a", 1, 1), Attempt(1, "a", 1, 1)], ("a", "b")).checked == 2
+    ), "a worker's comparison with itself must not count"
 
 
-@given(workers=st.integers(1, 9), slots=st.integers(1, 20), used=st.integers(1, 20), turn=st.integers(0, 400))
-def test_each_worker_checks_another_and_is_checked(workers: int, slots: int, used: int, turn: int) -> None:
+@given(
+    workers=st.integers(1, 9),
+    slots=st.integers(1, 20),
+    used=st.integers(1, 20),
+    turn=st.integers(0, 400),
+)
+def test_each_worker_checks_another_and_is_checked(
+    workers: int, slots: int, used: int, turn: int
+) -> None:
     owners = [r for r in split(slots, [f"w{n}" for n in range(workers)]) if r.end > r.first]
     used = min(used, slots)
     busy = {r.worker for r in owners if r.first < min(r.end, used)}
@@ -182,16 +208,22 @@ def owned(*workers: str) -> tuple[Range, ...]:
 
 
 def test_workers_agree_on_start_of_initial_checks() -> None:
-    """Worker a is there from the start. Worker c syncs before step 5, gets slots at step 9, dies and returns."""
+    """Worker a is there from the start.
+
+    Worker c syncs before step 5, gets slots at step 9, dies and returns.
+    """
     memberships = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
     start_steps: dict[str, list[int]] = {}
     for worker, first in (("a", 0), ("c", 5)):
         auditing = exchange(worker, slots=8, total=100).protocol.audit
         for step in range(first, len(memberships) - 1):
             here, then = (owned(*memberships[at].split()) for at in (step, step + 1))
-            if step == 19:  # After an abrupt membership change, the new worker first appears in the step itself.
+            # After an abrupt membership change, the new worker first appears in the step itself.
+            if step == 19:
                 then = here
-            auditing.follow(Committed(step, 1, here, StepDecision(then, audit=Verdict(checked=1)), 0, 0))
+            auditing.follow(
+                Committed(step, 1, here, StepDecision(then, audit=Verdict(checked=1)), 0, 0)
+            )
             start_steps.setdefault(worker, []).append(auditing.start_step)
         assert auditing.last_compared == len(memberships) - 2
     assert start_steps["a"][8:20] == start_steps["c"][3:15] == [9] * 11 + [9]
@@ -200,7 +232,9 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
 
 
 def test_last_verified_step_is_not_before_worker_started() -> None:
-    """The run resumes from a checkpoint at step 1000, and c joins in step 1005, whose slots are compared."""
+    """The run resumes from a checkpoint at step 1000, and c joins in step 1005, whose slots are
+    compared.
+    """
     auditing = exchange("a", slots=8, total=2000).protocol.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
@@ -220,7 +254,14 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
         if mine:
             auditing.record(step, 0, 1, 1)
         auditing.follow(
-            Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b"), audit=Verdict(checked=2)), 0, 0)
+            Committed(
+                step,
+                1,
+                owned("a", "b"),
+                StepDecision(owned("a", "b"), audit=Verdict(checked=2)),
+                0,
+                0,
+            )
         )
     assert not auditing.unproven
 

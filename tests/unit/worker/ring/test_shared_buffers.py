@@ -27,12 +27,17 @@ def test_another_process_reads_a_buffer_but_cannot_write_it() -> None:
         f"memory = map_peer({buffers.address!r})\n"
         f"print(memory[{buffers.offset_of(second)}], memory.flags.writeable)"
     )
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["7", "False"]
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [
+        "7",
+        "False",
+    ]
 
 
 def test_address_from_another_pid_namespace_is_unreachable() -> None:
     own, other = SharedBuffers(), SharedBuffers()
-    assert map_peer(msgspec.structs.replace(other.address, descriptor=own.address.descriptor)) is None
+    assert (
+        map_peer(msgspec.structs.replace(other.address, descriptor=own.address.descriptor)) is None
+    )
     assert map_peer(msgspec.structs.replace(own.address, pid=1 << 30)) is None
 
 

@@ -52,7 +52,13 @@ def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
         ("step.compute", 1),
     ]
     optimized, *phases = first.phases
-    assert first.started <= phases[0].started <= optimized.started <= optimized.ended <= phases[0].ended
+    assert (
+        first.started
+        <= phases[0].started
+        <= optimized.started
+        <= optimized.ended
+        <= phases[0].ended
+    )
     assert [p.started for p in phases[1:]] == [p.ended for p in phases[:-1]]
 
 

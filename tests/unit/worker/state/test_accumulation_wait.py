@@ -14,7 +14,9 @@ NEVER = 10**9
 IDLE = Measurements(*(0.0 for _ in fields(Measurements)))
 
 
-def saved_steps(accumulation: int, steps: range, *, seconds: float = 0.01, **flags: float) -> list[int]:
+def saved_steps(
+    accumulation: int, steps: range, *, seconds: float = 0.01, **flags: float
+) -> list[int]:
     """Return the steps after which the ranks save, if a save is due after each of them."""
     wait = AccumulationWait()
     saved = [0]
@@ -57,7 +59,9 @@ def test_wait_ends_at_timeout() -> None:
 def test_stop_leaves_time_for_its_checkpoint() -> None:
     def stopped_step(checkpoint_seconds: float) -> int:
         timeout = accumulation_timeout(30.0, checkpoint_seconds)
-        return saved_steps(8, range(1, 20), seconds=1.0, stop_requested=1, negated_stop_timeout=-timeout)[0]
+        return saved_steps(
+            8, range(1, 20), seconds=1.0, stop_requested=1, negated_stop_timeout=-timeout
+        )[0]
 
     assert [stopped_step(seconds) for seconds in (1.0, 15.0, 25.0)] == [8, 4, 1]
 
@@ -66,13 +70,17 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
     wait = AccumulationWait()
     saved = [0]
     for step in range(1, 14):
-        if not wait.awaits_update(replace(IDLE, step=step, update_step=step - step % 4), snapshot_step=saved[-1]):
+        if not wait.awaits_update(
+            replace(IDLE, step=step, update_step=step - step % 4), snapshot_step=saved[-1]
+        ):
             saved.append(step)
     assert saved == [0, 4, 8, 12]
 
 
 @pytest.mark.parametrize(("in_memory", "evaluated"), [(True, 0), (False, 0), (True, 1)])
-def test_stop_keeps_previous_state_when_gradients_are_suspect(in_memory: bool, evaluated: int) -> None:
+def test_stop_keeps_previous_state_when_gradients_are_suspect(
+    in_memory: bool, evaluated: int
+) -> None:
     measured = replace(IDLE, step=5, stop_requested=1, suspect_gradients=1, evaluated=evaluated)
     planned = plan(Intervals(in_memory=in_memory), measured, snapshot_step=1, checkpoint_step=0)
     assert (planned.stop, planned.snapshot, planned.checkpoint) == (True, False, False)
@@ -91,10 +99,25 @@ def test_wait_has_no_timeout_when_job_may_be_resized() -> None:
 
 
 def test_late_stop_keeps_previous_snapshot_when_job_may_be_resized() -> None:
-    inside = replace(IDLE, step=10, update_step=8, update_interval=8, accumulating=1, stop_requested=1, may_resize=1)
+    inside = replace(
+        IDLE,
+        step=10,
+        update_step=8,
+        update_interval=8,
+        accumulating=1,
+        stop_requested=1,
+        may_resize=1,
+    )
     wait = AccumulationWait()
     assert wait.abandons_accumulation(inside)
-    for change in ({"may_resize": 0}, {"accumulating": 0}, {"update_interval": 1}, {"step": 8 + MIN_STEPS}):
+    for change in (
+        {"may_resize": 0},
+        {"accumulating": 0},
+        {"update_interval": 1},
+        {"step": 8 + MIN_STEPS},
+    ):
         assert not wait.abandons_accumulation(replace(inside, **change))
-    planned = plan(Intervals(), replace(inside, incomplete_update=1), snapshot_step=8, checkpoint_step=0)
+    planned = plan(
+        Intervals(), replace(inside, incomplete_update=1), snapshot_step=8, checkpoint_step=0
+    )
     assert (planned.stop, planned.snapshot) == (True, False)

@@ -26,7 +26,9 @@ def test_accumulation_keeps_the_global_batch(script: BatchPlan, expected: int) -
     assert accumulation_steps(PLAN, script) == expected
 
 
-@pytest.mark.parametrize("script", [PLAN.at(3), BatchPlan(3, 4, 2), BatchPlan(3, 3, 4), BatchPlan(16, 4, 0)])
+@pytest.mark.parametrize(
+    "script", [PLAN.at(3), BatchPlan(3, 4, 2), BatchPlan(3, 3, 4), BatchPlan(16, 4, 0)]
+)
 def test_size_is_unusable_however_the_script_rounds(script: BatchPlan) -> None:
     assert usable_sizes(PLAN, script, Constraints()).sizes == (1, 2, 4, 8)
 
@@ -43,8 +45,12 @@ def test_changed_global_batch_is_not_overridden(script: BatchPlan) -> None:
         pytest.param(BatchPlan(2, 6, 1), None, (1, 2), id="undeclared"),
         pytest.param(BatchPlan(2, 6, 1), GlobalBatch(12, 1), (1, 2, 3, 4, 6, 12), id="declared"),
         pytest.param(BatchPlan(3, 4, 1), GlobalBatch(12, 2), (1, 2, 3, 6), id="grown"),
-        pytest.param(BatchPlan(3, 6, 1), GlobalBatch(12, 1), (1, 2), id="script ignores the result"),
-        pytest.param(BatchPlan(2, 6, 1), GlobalBatch(24, 1), (1, 2), id="batch of another training"),
+        pytest.param(
+            BatchPlan(3, 6, 1), GlobalBatch(12, 1), (1, 2), id="script ignores the result"
+        ),
+        pytest.param(
+            BatchPlan(2, 6, 1), GlobalBatch(24, 1), (1, 2), id="batch of another training"
+        ),
     ],
 )
 def test_declared_batch_permits_growth_without_accumulation(
@@ -52,7 +58,9 @@ def test_declared_batch_permits_growth_without_accumulation(
 ) -> None:
     usable = usable_sizes(BatchPlan(2, 6, 1), script, Constraints(), declared)
     assert usable.sizes == expected
-    names_remedy = "reknit.accumulation_steps(global_batch_size=12, micro_batch_size=1)" in usable.reason
+    names_remedy = (
+        "reknit.accumulation_steps(global_batch_size=12, micro_batch_size=1)" in usable.reason
+    )
     assert names_remedy == (declared is None)
 
 
@@ -71,5 +79,7 @@ def test_tensor_parallel_ranks_share_their_samples() -> None:
         (Constraints(fixed_size="sampler"), BatchPlan(4, 2, 4), (2,)),
     ],
 )
-def test_constraints_restrict_the_sizes(constraints: Constraints, script: BatchPlan, expected: tuple[int, ...]) -> None:
+def test_constraints_restrict_the_sizes(
+    constraints: Constraints, script: BatchPlan, expected: tuple[int, ...]
+) -> None:
     assert usable_sizes(PLAN, script, constraints).sizes == expected

@@ -7,7 +7,14 @@ import dataclasses
 import pytest
 
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
-from reknit.worker.state.schedule import Intervals, Measurements, Wait, keeps_waiting, plan, superseded
+from reknit.worker.state.schedule import (
+    Intervals,
+    Measurements,
+    Wait,
+    keeps_waiting,
+    plan,
+    superseded,
+)
 from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots
 
 MEASURED = Measurements(
@@ -25,7 +32,9 @@ MEASURED = Measurements(
 
 
 def planned(intervals: Intervals, **changes: float):
-    return plan(intervals, dataclasses.replace(MEASURED, **changes), snapshot_step=4, checkpoint_step=0)
+    return plan(
+        intervals, dataclasses.replace(MEASURED, **changes), snapshot_step=4, checkpoint_step=0
+    )
 
 
 def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
@@ -58,17 +67,28 @@ def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
 
 def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[Copy]:
     parts = [
-        Part(step=step, rank=rank, world_size=2, snapshot=(1, number), previous=(1, number - 1), **fields)
+        Part(
+            step=step,
+            rank=rank,
+            world_size=2,
+            snapshot=(1, number),
+            previous=(1, number - 1),
+            **fields,
+        )
         for rank in ranks
     ]
-    return [Copy(part=part, name="", node="", address="", last_step=step, has_digests=bool(digests)) for part in parts]
+    return [
+        Copy(part=part, name="", node="", address="", last_step=step, has_digests=bool(digests))
+        for part in parts
+    ]
 
 
 @pytest.mark.parametrize(
     ("latest", "fixed_interval", "world_size", "expected"),
     [
         (copies(2, 20, digests={21: 0}), False, 2, 2),
-        (copies(2, 20, ranks=[1], digests={21: 0}), False, 2, 1),  # Rank 0 died while writing the snapshot.
+        # Rank 0 died while writing the snapshot.
+        (copies(2, 20, ranks=[1], digests={21: 0}), False, 2, 1),
         # Resuming from the latest snapshot would leave no repeated step to verify.
         (copies(2, 20, seconds_since_previous=1.0), False, 2, 1),
         (copies(2, 20, seconds_since_previous=60.0), False, 2, 2),
@@ -79,20 +99,26 @@ def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> l
         (copies(2, 20, loop_ended=True), True, 2, 1),
     ],
 )
-def test_choice_of_snapshot(latest: list[Copy], fixed_interval: bool, world_size: int, expected: int) -> None:
+def test_choice_of_snapshot(
+    latest: list[Copy], fixed_interval: bool, world_size: int, expected: int
+) -> None:
     complete = complete_snapshots([*copies(1, 10), *latest])
     assert choose(complete, world_size, fixed_interval=fixed_interval) == (1, expected)
 
 
 def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
-    assert not planned(Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), keeps_snapshot=1).snapshot
+    assert not planned(
+        Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), keeps_snapshot=1
+    ).snapshot
     assert planned(Intervals(), keeps_snapshot=1, signaled=1).checkpoint
 
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])
 def test_digest_interval_grows_with_the_cost_of_a_digest(digest_seconds, interval):
     measured = dataclasses.replace(MEASURED, digest_seconds=digest_seconds)
-    assert plan(Intervals(), measured, snapshot_step=0, checkpoint_step=0).digest_interval == interval
+    assert (
+        plan(Intervals(), measured, snapshot_step=0, checkpoint_step=0).digest_interval == interval
+    )
 
 
 def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
@@ -112,8 +138,12 @@ def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
         (301, 301, False, set()),
     ],
 )
-def test_wait_for_storage_depends_on_its_progress(age: float, idle: float, has_stalled: bool, expected: set) -> None:
-    assert {wait for wait in Wait if keeps_waiting(wait, age=age, idle=idle, has_stalled=has_stalled)} == expected
+def test_wait_for_storage_depends_on_its_progress(
+    age: float, idle: float, has_stalled: bool, expected: set
+) -> None:
+    assert {
+        wait for wait in Wait if keeps_waiting(wait, age=age, idle=idle, has_stalled=has_stalled)
+    } == expected
 
 
 def test_only_the_oldest_and_the_best_checkpoint_stay_queued() -> None:

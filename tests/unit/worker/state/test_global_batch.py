@@ -16,7 +16,14 @@ from reknit.worker.state.global_batch import GlobalBatch
 def test_only_data_parallel_ranks_divide_batch() -> None:
     assert GlobalBatch(48, 4).world_sizes() == (1, 2, 3, 4, 6, 12)
     batch = GlobalBatch(48, 4, model_parallel_size=8)
-    assert [batch.accumulation_steps(size) for size in (4, 8, 12, 24, 40, 96)] == [None, 12, None, 4, None, 1]
+    assert [batch.accumulation_steps(size) for size in (4, 8, 12, 24, 40, 96)] == [
+        None,
+        12,
+        None,
+        4,
+        None,
+        1,
+    ]
 
 
 @pytest.mark.parametrize("sizes", [(48, 5), (48, 0), (48.0, 4), (48, 4, -1)])
@@ -31,7 +38,9 @@ def resized(world_size: int, declared_size: int | None = None) -> BatchMeter:
     return meter
 
 
-def train(meter: BatchMeter, samples: int | None, lengths: list[int], *, is_irregular: bool = False) -> list[object]:
+def train(
+    meter: BatchMeter, samples: int | None, lengths: list[int], *, is_irregular: bool = False
+) -> list[object]:
     findings = [
         meter.iteration_completed(samples, has_stepped=index == length, is_irregular=is_irregular)
         for length in lengths
@@ -53,7 +62,9 @@ def train(meter: BatchMeter, samples: int | None, lengths: list[int], *, is_irre
         pytest.param(3, 12, [1, 2, 3, 1, 2, 3], [], id="varying lengths"),
     ],
 )
-def test_resize_is_judged_by_optimizer_steps(world_size: int, samples: int, lengths: list[int], expected: list) -> None:
+def test_resize_is_judged_by_optimizer_steps(
+    world_size: int, samples: int, lengths: list[int], expected: list
+) -> None:
     meter = resized(world_size)
     assert train(meter, samples, lengths) == expected
     assert not meter.is_unconfirmed
@@ -61,7 +72,9 @@ def test_resize_is_judged_by_optimizer_steps(world_size: int, samples: int, leng
 
 @pytest.mark.parametrize("divide", [math.floor, math.ceil])
 @pytest.mark.parametrize("target", [32, 48, 100])
-def test_running_counter_is_reported_when_script_rounds(divide: Callable[[float], int], target: int) -> None:
+def test_running_counter_is_reported_when_script_rounds(
+    divide: Callable[[float], int], target: int
+) -> None:
     for old_size, new_size in itertools.permutations(range(1, 7), 2):
         before = Update(divide(target / (4 * old_size)), 4 * old_size, old_size)
         after = Update(divide(target / (4 * new_size)), 4 * new_size, new_size)
@@ -76,12 +89,17 @@ def test_running_counter_is_reported_when_script_rounds(divide: Callable[[float]
                 expected.append(ShortUpdate(first, after.iterations, can_discard=has_other_samples))
             meter = BatchMeter(new_size)
             meter.resume(before, is_resized=True, declared_size=None)
-            assert train(meter, 4 * new_size, [first, after.iterations, after.iterations]) == expected
+            assert (
+                train(meter, 4 * new_size, [first, after.iterations, after.iterations]) == expected
+            )
             assert not meter.is_unconfirmed
 
 
 def test_comparison_continues_after_saving_has_resumed() -> None:
-    assert train(resized(3), 12, [2, 9, 9]) == [ChangedBatch(48, 108), ShortUpdate(2, 9, can_discard=False)]
+    assert train(resized(3), 12, [2, 9, 9]) == [
+        ChangedBatch(48, 108),
+        ShortUpdate(2, 9, can_discard=False),
+    ]
     assert train(resized(3), 12, [2, 8, 4, 4]) == [ShortUpdate(2, 4, can_discard=False)]
 
 

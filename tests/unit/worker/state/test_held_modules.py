@@ -1,4 +1,6 @@
-"""The modules and parameters that a Trainer holds outside its model, and the warning for a plain loop."""
+"""The modules and parameters that a Trainer holds outside its model, and the warning for a plain
+loop.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,15 @@ def start(seed: int = 0) -> tuple[SimpleNamespace, HeldModules, list[str]]:
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(2, 2))
     teacher = nn.Sequential(nn.Linear(2, 2), model[0])
-    trainer = SimpleNamespace(model=model, teachers={"large": [len, teacher]}, teacher=teacher, lazy=nn.LazyLinear(1))
+    trainer = SimpleNamespace(
+        model=model, teachers={"large": [len, teacher]}, teacher=teacher, lazy=nn.LazyLinear(1)
+    )
     warnings: list[str] = []
     held = HeldModules(
-        {"trainer": trainer}, {"model": model}, warnings.append, lambda text: warnings.append(f"differs: {text}")
+        {"trainer": trainer},
+        {"model": model},
+        warnings.append,
+        lambda text: warnings.append(f"differs: {text}"),
     )
     return trainer, held, warnings
 
@@ -56,13 +63,17 @@ def start_with_target(seed: int) -> tuple[nn.Module, nn.Module, HeldModules]:
     return (
         model,
         target,
-        HeldModules({"trainer": SimpleNamespace(target=target)}, {"model": model}, pytest.fail, pytest.fail),
+        HeldModules(
+            {"trainer": SimpleNamespace(target=target)}, {"model": model}, pytest.fail, pytest.fail
+        ),
     )
 
 
 @pytest.mark.parametrize("seed", [0, 1])
 def test_copy_of_the_model_is_restored_when_a_repeated_hook_has_overwritten_it(seed: int) -> None:
-    """A hook that updates a target network at the start of each epoch changes nothing in the first epoch."""
+    """A hook that updates a target network at the start of each epoch changes nothing in the first
+    epoch.
+    """
     trained, expected, held = start_with_target(0)
     trained(torch.randn(4, 2))[0].sum().backward()
     torch.optim.SGD(trained.parameters(), 1.0).step()

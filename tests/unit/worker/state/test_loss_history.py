@@ -9,12 +9,21 @@ from collections.abc import Callable, Iterable
 import msgspec
 import pytest
 
-from reknit.worker.state.loss_history import MAX_SPIKES, WINDOW, Loss, LossHistory, observe, start_training
+from reknit.worker.state.loss_history import (
+    MAX_SPIKES,
+    WINDOW,
+    Loss,
+    LossHistory,
+    observe,
+    start_training,
+)
 
 STEADY = [2.0, 2.1] * 100
 
 
-def after(values: Iterable[float], history: LossHistory | None = None, *, every: int = 1) -> LossHistory:
+def after(
+    values: Iterable[float], history: LossHistory | None = None, *, every: int = 1
+) -> LossHistory:
     history = history or LossHistory()
     start = history.first_step if history.latest_step is None else history.latest_step + every
     for index, value in enumerate(values):

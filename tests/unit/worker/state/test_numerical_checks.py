@@ -1,4 +1,6 @@
-"""The checks for non-finite values agree with torch's elementwise tests, and name a rank only with evidence."""
+"""The checks for non-finite values agree with torch's elementwise tests, and name a rank only with
+evidence.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +17,31 @@ from reknit.worker.state.numerics.rules import Evidence, Level, Replica
 
 
 @pytest.mark.parametrize(
-    "dtype", [torch.float32, torch.float16, torch.bfloat16, torch.float8_e5m2, torch.float8_e4m3fn, torch.complex64]
+    "dtype",
+    [
+        torch.float32,
+        torch.float16,
+        torch.bfloat16,
+        torch.float8_e5m2,
+        torch.float8_e4m3fn,
+        torch.complex64,
+    ],
 )
-@pytest.mark.parametrize("values", [(400, 400), (1, -math.inf), (math.inf, -math.inf), (math.inf, math.nan)])
-def test_levels_agree_with_elementwise_tests(dtype: torch.dtype, values: tuple[float, float]) -> None:
+@pytest.mark.parametrize(
+    "values", [(400, 400), (1, -math.inf), (math.inf, -math.inf), (math.inf, math.nan)]
+)
+def test_levels_agree_with_elementwise_tests(
+    dtype: torch.dtype, values: tuple[float, float]
+) -> None:
     tensor = torch.tensor([values] * 300).to(dtype).T.conj()
     wide = tensor.to(torch.complex128)
     expected = Level.NAN if wide.isnan().any() else Level(int(wide.isinf().any()))
     with torch.autocast("cpu"):
-        assert levels.measure([tensor[:0], tensor, torch.arange(3)]) == [Level.FINITE, expected, Level.FINITE]
+        assert levels.measure([tensor[:0], tensor, torch.arange(3)]) == [
+            Level.FINITE,
+            expected,
+            Level.FINITE,
+        ]
 
 
 def test_only_unintended_values_are_suspect() -> None:
@@ -43,9 +61,12 @@ def test_only_unintended_values_are_suspect() -> None:
 
 
 @pytest.mark.parametrize(
-    ("digests", "outvoted"), [((5, 5, 5), None), ((7, 5, 5), [0]), ((5, 7), []), ((5, 5, 7, 7), []), ((1, 5, 7), [])]
+    ("digests", "outvoted"),
+    [((5, 5, 5), None), ((7, 5, 5), [0]), ((5, 7), []), ((5, 5, 7, 7), []), ((1, 5, 7), [])],
 )
-def test_replica_is_named_only_against_a_majority(digests: tuple[int, ...], outvoted: list[int] | None) -> None:
+def test_replica_is_named_only_against_a_majority(
+    digests: tuple[int, ...], outvoted: list[int] | None
+) -> None:
     other_group = [Replica(len(digests), 2, 99)] * 2
     replicas = [Replica(0, len(digests), digest) for digest in digests] + other_group
     total = sum(rules.imbalance([replica], rank) for rank, replica in enumerate(replicas))
@@ -59,4 +80,6 @@ def test_origin_is_the_earliest_rank_that_stands_out() -> None:
     assert rules.find_origin([None, None], 8) == (8, None)
     assert rules.find_origin([spread, spread], 8) == (5, None)
     assert rules.find_origin([spread, Evidence(4, loss=True)], 8) == (4, 1)
-    assert rules.find_origin([spread, Evidence(5, local_gradients=True, loss=True, batch=True)], 8) == (5, 1)
+    assert rules.find_origin(
+        [spread, Evidence(5, local_gradients=True, loss=True, batch=True)], 8
+    ) == (5, 1)

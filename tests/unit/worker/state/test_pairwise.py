@@ -20,7 +20,9 @@ def is_allowed(row: Row) -> bool:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_cover_contains_every_valid_pair_in_few_allowed_rows(seed: int) -> None:
-    every_row = [dict(zip(CHOICES, values, strict=True)) for values in itertools.product(*CHOICES.values())]
+    every_row = [
+        dict(zip(CHOICES, values, strict=True)) for values in itertools.product(*CHOICES.values())
+    ]
     allowed = list(filter(is_allowed, every_row))
     rows = cover(CHOICES, is_allowed, random.Random(seed))
     assert all(row in allowed for row in rows)

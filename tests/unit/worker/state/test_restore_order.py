@@ -8,7 +8,9 @@ from reknit.events import CheckpointRestored
 from reknit.worker.state.restore_order import Position, position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
 
-SNAPSHOTS = [Part(step=10 * number, rank=0, world_size=1, snapshot=(3, number)) for number in (1, 2)]
+SNAPSHOTS = [
+    Part(step=10 * number, rank=0, world_size=1, snapshot=(3, number)) for number in (1, 2)
+]
 
 
 @pytest.mark.parametrize(
@@ -20,15 +22,19 @@ SNAPSHOTS = [Part(step=10 * number, rank=0, world_size=1, snapshot=(3, number)) 
         (Position(3, 21), {}, []),
         (Position(4, 5), {}, []),  # The run has returned to an earlier step without this node.
         (Position(2, 90), {}, [20, 10]),
-        (Position(3, 20), {"preferred": (3, 1)}, [10, 20]),  # The last step of a loop must run again.
+        # The last step of a loop must run again.
+        (Position(3, 20), {"preferred": (3, 1)}, [10, 20]),
         (Position(3, 21), {"preferred": (3, 1)}, []),
         (None, {"restored": Position(3, 5)}, [20, 10]),
         (None, {"restored": Position(4, 19)}, [10]),
         (None, {"restored": Position(4, 0)}, []),
-        (Position(3, 30), {"restored": Position(4, 20)}, [20, 10]),  # The restore has abandoned the checkpoint.
+        # The restore has abandoned the checkpoint.
+        (Position(3, 30), {"restored": Position(4, 20)}, [20, 10]),
     ],
 )
-def test_snapshots_that_precede_the_checkpoints(checkpoint: Position | None, options: dict, steps: list[int]) -> None:
+def test_snapshots_that_precede_the_checkpoints(
+    checkpoint: Position | None, options: dict, steps: list[int]
+) -> None:
     assert [part.step for part in restore_order(SNAPSHOTS, checkpoint, **options)] == steps
 
 

@@ -19,7 +19,9 @@ def state(host: bytes, accelerator: bytes) -> RandomState:
         pytest.param(b"seed", b"diverged", b"seed", id="diverged during training"),
     ],
 )
-def test_additional_rank_restores_only_the_shared_generators(seeded: bytes, saved: bytes, expected: bytes) -> None:
+def test_additional_rank_restores_only_the_shared_generators(
+    seeded: bytes, saved: bytes, expected: bytes
+) -> None:
     first_rank = state(b"seed", b"seed"), state(b"saved", b"saved")
     additional_rank = state(b"seed", seeded), state(b"saved", saved)
 

@@ -12,7 +12,10 @@ def started(**values: object) -> TrainingLabels:
 
 
 def test_only_the_value_of_the_later_training_is_reported() -> None:
-    saved = {"expected": started(seed=5, fold=0).to_save(), "later": started(seed=5, fold=2).to_save()}
+    saved = {
+        "expected": started(seed=5, fold=0).to_save(),
+        "later": started(seed=5, fold=2).to_save(),
+    }
     assert started(seed=6, fold=0).compare(**saved) is None
     assert started(seed=6, fold=2).compare(**saved) == "fold"
 
@@ -20,7 +23,9 @@ def test_only_the_value_of_the_later_training_is_reported() -> None:
 def test_counter_from_the_checkpoint_of_the_script_is_not_reported() -> None:
     first = started(step=0)
     first.discard_changed({"step": 8})
-    assert started(step=8).compare(expected=first.to_save(), later=started(step=8).to_save()) is None
+    assert (
+        started(step=8).compare(expected=first.to_save(), later=started(step=8).to_save()) is None
+    )
 
 
 def test_value_that_changed_in_an_earlier_restart_is_not_reported() -> None:

@@ -25,7 +25,9 @@ def trace(**changes: int) -> dict[int, StepDigests]:
 
 
 def test_verdict_claims_only_what_was_compared() -> None:
-    assert verdict([compare(trace(), {7: SAME})], deterministic_kernels=True).outcome == "not compared"
+    assert (
+        verdict([compare(trace(), {7: SAME})], deterministic_kernels=True).outcome == "not compared"
+    )
     outcome, detail = verdict([compare(trace(), trace()), Comparison()], deterministic_kernels=True)
     assert outcome == "verified"
     assert "2 compared steps (up to step 6) on 1 of 2 ranks" in detail
@@ -57,7 +59,9 @@ def test_verdict_names_the_earliest_cause() -> None:
         ({"weights": 1, "learning_rates": 1}, {"weights": 2, "learning_rates": 1}, "differs"),
     ],
 )
-def test_second_replay_separates_nondeterminism_from_lost_state(first: dict, second: dict, expected: str) -> None:
+def test_second_replay_separates_nondeterminism_from_lost_state(
+    first: dict, second: dict, expected: str
+) -> None:
     comparison = compare(trace(), trace(**first), trace(**second))
     assert verdict([comparison], deterministic_kernels=True).outcome == expected
 
@@ -71,13 +75,17 @@ def test_second_replay_separates_nondeterminism_from_lost_state(first: dict, sec
         (Condition.HARDWARE, {"weights": 1, "learning_rates": 1}, "differs"),
     ],
 )
-def test_change_on_any_rank_excuses_only_what_it_affects(condition: Condition, changes: dict, expected: str) -> None:
+def test_change_on_any_rank_excuses_only_what_it_affects(
+    condition: Condition, changes: dict, expected: str
+) -> None:
     comparisons = [compare(trace(), trace(**changes)), Comparison(changed=frozenset({condition}))]
     assert verdict(comparisons, deterministic_kernels=True).outcome == expected
 
 
 def test_unknown_condition_is_not_a_change() -> None:
-    assert changed_conditions({"hardware": "a"}, {"hardware": "b", "thread count": "1"}) == {Condition.HARDWARE}
+    assert changed_conditions({"hardware": "a"}, {"hardware": "b", "thread count": "1"}) == {
+        Condition.HARDWARE
+    }
 
 
 def test_difference_that_a_loop_reports_is_never_excused() -> None:

@@ -1,8 +1,9 @@
 """Lets a worker outside the ring catch up with a run, from a stream of its results and a copy of its state.
 
-One thread reads the catch-up stream of one member. Another thread fetches the state of a step that is not earlier than
-the first streamed result. If the source fails, the stream of another member continues after the last result. If that
-would leave a gap, or if too many results wait to be applied, the client starts over with a new copy of the state.
+One thread reads the catch-up stream of one member. Another thread fetches the state of a step that
+is not earlier than the first streamed result. If the source fails, the stream of another member
+continues after the last result. If that would leave a gap, or if too many results wait to be
+applied, the client starts over with a new copy of the state.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ from .state_transfer import StateFetcher
 
 _RETRY_DELAY = 0.1
 _MAX_GAPS = 4
-"""The number of workers that are asked to resume the stream of results before the client starts over."""
+"""The number of workers that are asked to resume the stream of results before the client starts
+over.
+"""
 _MAX_BACKOFF = 30.0
 _BACKOFF_RESET = 60.0
 """Seconds after which a restart of the catch-up no longer increases the backoff delay."""
@@ -54,7 +57,8 @@ class CatchUpClient:
     Only `invalidate_state` may be called while the driver's lock is held.
 
     Args:
-        limit: Limits the results that wait to be applied. By default it depends on the free memory at each restart.
+        limit: Limits the results that wait to be applied. By default it depends on the free memory
+            at each restart.
     """
 
     def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
@@ -86,12 +90,15 @@ class CatchUpClient:
     # ----------------------------------------------------------------------------------- Called from the ring thread
 
     def follow(self, members: Sequence[Member], generation: int, last_step: int | None) -> None:
-        """Start or continue catching up with the run. Call this for each membership that excludes this worker.
+        """Start or continue catching up with the run.
+
+        Call this for each membership that excludes this worker.
 
         Args:
             members: The members of that generation.
-            last_step: The latest result that this worker has without a gap, -1 if its initial state is valid, or
-                None if it needs a copy. This is ignored if the client is already running.
+            last_step: The latest result that this worker has without a gap, -1 if its initial state
+                is valid, or None if it needs a copy. This is ignored if the client is already
+                running.
         """
         with self._condition:
             self._generation = generation
@@ -108,11 +115,13 @@ class CatchUpClient:
             self._set_members(members)
             self._fetcher.set_sources(self._members, generation)
 
-    def wait_for_end(self, members: Sequence[Member], generation: int, interrupted: Callable[[], bool]) -> bool:
+    def wait_for_end(
+        self, members: Sequence[Member], generation: int, interrupted: Callable[[], bool]
+    ) -> bool:
         """Wait until this joining worker has received all results from before the generation that admits it.
 
-        The peer that sends the results must belong to that generation, because otherwise it cannot know which result is
-        the last one.
+        The peer that sends the results must belong to that generation, because otherwise it cannot
+        know which result is the last one.
 
         Returns:
             False if some results are unavailable or the wait was interrupted.
@@ -127,10 +136,14 @@ class CatchUpClient:
             return self._ended >= generation
 
     def stop(self) -> None:
-        """Stop catching up, and close all connections to peers. `follow` can be called again afterwards."""
+        """Stop catching up, and close all connections to peers.
+
+        `follow` can be called again afterwards.
+        """
         with self._condition:
             self._running = False
-            if self._streaming and self._sock is not None:  # Otherwise a leaving source would wait for a reconnect.
+            # Otherwise a leaving source would wait for a reconnect.
+            if self._streaming and self._sock is not None:
                 with contextlib.suppress(OSError):
                     peer_connection.send(self._sock, {"bye": True})
             peer_connection.shutdown(self._sock)
@@ -154,7 +167,8 @@ class CatchUpClient:
 
     def _is_member(self, source: Member) -> bool:
         return any(
-            (m.worker, m.incarnation, m.address) == (source.worker, source.incarnation, source.address)
+            (m.worker, m.incarnation, m.address)
+            == (source.worker, source.incarnation, source.address)
             for m in self._members
         )
 
@@ -180,11 +194,21 @@ class CatchUpClient:
                 if gaps >= min(len(order), _MAX_GAPS) and not ending:
                     self._restart(str(error))
                     gaps = 0
-            except (Refused, OSError, peer_connection.Broken, WireError, KeyError, TypeError, ValueError) as error:
+            except (
+                Refused,
+                OSError,
+                peer_connection.Broken,
+                WireError,
+                KeyError,
+                TypeError,
+                ValueError,
+            ) as error:
                 self._record_failure(order[0], error)
                 failed, self._turn = failed + 1, self._turn + 1
                 if self._state_invalid:
-                    self._restart("the received state does not match the results from the catch-up source")
+                    self._restart(
+                        "the received state does not match the results from the catch-up source"
+                    )
                 elif failed % len(order) == 0:
                     self._pause(_RETRY_DELAY)
 
@@ -192,8 +216,8 @@ class CatchUpClient:
         """Wait until this worker needs to request all-reduce results from a peer in order to catch up.
 
         Returns:
-            The peers to contact in order of preference, the generation, and whether this worker has already been
-            admitted to the ring; or None if the client was stopped.
+            The peers to contact in order of preference, the generation, and whether this worker has
+            already been admitted to the ring; or None if the client was stopped.
         """
         with self._condition:
             while self._running and self._idle():
@@ -220,9 +244,15 @@ class CatchUpClient:
         return not self._running
 
     def _read(self, source: Member, generation: int, *, ending: bool) -> None:
-        """Connect to a peer and receive its all-reduce results until the stream ends. Raises an error if it breaks."""
-        driver, context = self._driver, self._driver.context
-        greeting = Hello(context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker)
+        """Connect to a peer and receive its all-reduce results until the stream ends.
+
+        Raises an error if it breaks.
+        """
+        driver = self._driver
+        context = self._driver.context
+        greeting = Hello(
+            context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker
+        )
         with peer_connection.connect(
             source,
             greeting,
@@ -241,10 +271,12 @@ class CatchUpClient:
                 first, chain = int(answer["from"]), int(answer["chain"])
                 if self._last_step is None and not ending:
                     self._start_over(first, chain)
-                elif self._last_step is None or first != self._last_step + 1 or chain != self._chain:
+                elif (
+                    self._last_step is None or first != self._last_step + 1 or chain != self._chain
+                ):
                     raise _Gap(
-                        f"continues at step {first} with rolling hash {chain:016x}, which does not follow step "
-                        f"{self._last_step} of this worker"
+                        f"continues at step {first} with rolling hash {chain:016x}, which does "
+                        f"not follow step {self._last_step} of this worker"
                     )
                 self._streaming = True
                 while self._take(sock, peer_connection.receive(sock)):
@@ -271,20 +303,26 @@ class CatchUpClient:
         self._fetcher.fetch(first, chain)
 
     def _take(self, sock: socket.socket, message: dict[str, Any]) -> bool:
-        """Handle one message from the peer that this worker catches up from. Return False after the last one."""
+        """Handle one message from the peer that this worker catches up from.
+
+        Return False after the last one.
+        """
         if "result" in message:
             self._take_result(sock, message)
         elif "end" in message:
             if int(message["end"]) != self._last_step:
                 raise peer_connection.Broken(
-                    f"ended after step {message['end']}, but the last received step is {self._last_step}"
+                    f"ended after step {message['end']}, but the last received step is "
+                    f"{self._last_step}"
                 )
             with self._condition:
                 self._ended = int(message["generation"])
                 self._condition.notify_all()
             return False
         elif "cut" in message:
-            raise peer_connection.Broken(f"the peer terminated the catch-up stream: {message['cut']}")
+            raise peer_connection.Broken(
+                f"the peer terminated the catch-up stream: {message['cut']}"
+            )
         return True
 
     def _take_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
@@ -292,10 +330,14 @@ class CatchUpClient:
         if "shape" in message:
             self._shape = Shape.decode(bytes(message["shape"]))
         size = self._shape.nbytes
-        if self._last_step is None or committed.step != self._last_step + 1 or int(message["bytes"]) != size:
+        if (
+            self._last_step is None
+            or committed.step != self._last_step + 1
+            or int(message["bytes"]) != size
+        ):
             raise peer_connection.Broken(
-                f"received {message['bytes']} bytes for step {committed.step}, expected {size} bytes for the step "
-                f"after {self._last_step}"
+                f"received {message['bytes']} bytes for step {committed.step}, expected {size} "
+                f"bytes for the step after {self._last_step}"
             )
         buffer = self._driver.pool.take(self._shape)
         try:
@@ -304,7 +346,9 @@ class CatchUpClient:
                 committed.decision.chain != self._chain
                 or self._driver.rolling_hash(self._chain, self._shape, buffer) != committed.chain
             ):
-                raise peer_connection.Broken(f"the result of step {committed.step} does not match the rolling hash")
+                raise peer_connection.Broken(
+                    f"the result of step {committed.step} does not match the rolling hash"
+                )
         except BaseException:
             self._driver.pool.give(buffer)
             raise
@@ -339,9 +383,18 @@ class CatchUpClient:
         self._fetcher.cancel()
         now = time.monotonic()
         self._restart_times = [t for t in self._restart_times if t > now - _BACKOFF_RESET] + [now]
-        seconds = min(_MAX_BACKOFF, 0.5 * 2 ** (len(self._restart_times) - 2)) if len(self._restart_times) > 1 else 0.0
+        seconds = (
+            min(_MAX_BACKOFF, 0.5 * 2 ** (len(self._restart_times) - 2))
+            if len(self._restart_times) > 1
+            else 0.0
+        )
         if seconds:
-            _log.warning("cannot keep up with the run", why=why, times=len(self._restart_times), again_in=seconds)
+            _log.warning(
+                "cannot keep up with the run",
+                why=why,
+                times=len(self._restart_times),
+                again_in=seconds,
+            )
         with self._condition:
             self._last_step, self._state_invalid = None, False
         # This releases the queued results.
@@ -357,7 +410,10 @@ class CatchUpClient:
             self._condition.wait_for(lambda: changed(at), seconds)
 
     def invalidate_state(self) -> None:
-        """Restart the catch-up because this worker's weights are wrong. This is thread-safe and takes no lock."""
+        """Restart the catch-up because this worker's weights are wrong.
+
+        This is thread-safe and takes no lock.
+        """
         self._state_invalid = True
         peer_connection.shutdown(self._sock)
 

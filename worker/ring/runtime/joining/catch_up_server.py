@@ -8,8 +8,9 @@
            or {cut}                The reason why the server terminates the stream.
     client -> {bye}                The client leaves or has become a member, and will not reconnect.
 
-A stream never delays the ring. The ring thread only queues the results, and a thread of the stream sends them. A client
-that falls too far behind is disconnected. Result buffers are not copied, but are held until they are sent.
+A stream never delays the ring. The ring thread only queues the results, and a thread of the stream
+sends them. A client that falls too far behind is disconnected. Result buffers are not copied, but
+are held until they are sent.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ class BacklogLimit:
 
     def exceeded(self, results: int, each: int) -> bool:
         """Return whether a queue of `results` all-reduce results of `each` bytes exceeds the limit."""
-        return results > self.min_results and (results > self.max_results or results * each > self.bytes)
+        return results > self.min_results and (
+            results > self.max_results or results * each > self.bytes
+        )
 
 
 def server_backlog_limit() -> BacklogLimit:
@@ -62,20 +65,26 @@ def client_backlog_limit() -> BacklogLimit:
 
 
 _CLOSE_TIMEOUT = 5.0
-"""Seconds that a joining worker has to finish reading the current result after its stream was terminated."""
+"""Seconds that a joining worker has to finish reading the current result after its stream was
+terminated.
+"""
 _PREALLOCATE_INTERVAL = 0.02
 """Seconds between refills of the buffer pool."""
 _OVER = "over"
 _MAX_STREAMS = 64
 _MAX_KEPT = 64
-"""The greatest number of earlier results to look for when a stream resumes. A worker normally keeps two."""
+"""The greatest number of earlier results to look for when a stream resumes.
+
+A worker normally keeps two.
+"""
 
 
 class CatchUpServer:
     """Streams this worker's committed all-reduce results to the joining workers that catch up from it.
 
     Args:
-        limit: Limits each stream's backlog. By default it depends on the free memory when the stream starts.
+        limit: Limits each stream's backlog. By default it depends on the free memory when the
+            stream starts.
     """
 
     def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
@@ -88,7 +97,10 @@ class CatchUpServer:
         self._preallocator: threading.Thread | None = None
 
     def arrived(self, listener: Listener) -> None:
-        """Accept the pending connections of joining workers, and start streaming results to each. Thread-safe."""
+        """Accept the pending connections of joining workers, and start streaming results to each.
+
+        Thread-safe.
+        """
         while (taken := listener.take_any("feed")) is not None:
             claim, sock = taken
             stream = _Stream(self._driver, claim, sock, self._limit or server_backlog_limit())
@@ -98,13 +110,18 @@ class CatchUpServer:
                     continue
                 self._streams.append(stream)
                 if self._preallocator is None:
-                    self._preallocator = threading.Thread(target=self._preallocate, name="feed-memory", daemon=True)
+                    self._preallocator = threading.Thread(
+                        target=self._preallocate, name="feed-memory", daemon=True
+                    )
                     self._preallocator.start()
                 # The current generation may already include this client.
                 stream.start(self._world, self._remove)
 
     def committed(self, result: Result) -> None:
-        """Queue a committed all-reduce result for all connected joining workers. This does not block."""
+        """Queue a committed all-reduce result for all connected joining workers.
+
+        This does not block.
+        """
         if not self._streams:
             return
         with self._driver.lock:
@@ -119,7 +136,10 @@ class CatchUpServer:
                 stream.end_if_member(world)
 
     def close(self) -> None:
-        """Disconnect all joining workers and stop their threads. The caller must not hold the driver's lock."""
+        """Disconnect all joining workers and stop their threads.
+
+        The caller must not hold the driver's lock.
+        """
         with self._driver.lock:
             self._closed = True
             streams, preallocator = list(self._streams), self._preallocator
@@ -153,7 +173,9 @@ class CatchUpServer:
             try:
                 self._driver.pool.preallocate()
             except MemoryError:
-                return  # The backlog is bounded. The training thread gets its own error if it needs a buffer.
+                # The backlog is bounded. The training thread gets its own error if it needs a
+                # buffer.
+                return
             time.sleep(_PREALLOCATE_INTERVAL)
 
     def _remove(self, stream: _Stream) -> None:
@@ -163,9 +185,14 @@ class CatchUpServer:
 
 
 class _Stream:
-    """The stream of all-reduce results to one joining worker. The driver's lock guards all attributes."""
+    """The stream of all-reduce results to one joining worker.
 
-    def __init__(self, driver: RingDriver, claim: Hello, sock: socket.socket, limit: BacklogLimit) -> None:
+    The driver's lock guards all attributes.
+    """
+
+    def __init__(
+        self, driver: RingDriver, claim: Hello, sock: socket.socket, limit: BacklogLimit
+    ) -> None:
         self.worker = claim.worker
         self._incarnation = claim.incarnation
         self._driver = driver
@@ -184,9 +211,14 @@ class _Stream:
         self._thread: threading.Thread | None = None
 
     def start(self, world: WorldChanged | None, on_end: Any) -> None:
-        """Start the thread that sends results to the joining worker. It calls `on_end(self)` when it exits."""
+        """Start the thread that sends results to the joining worker.
+
+        It calls `on_end(self)` when it exits.
+        """
         self._world = world
-        self._thread = threading.Thread(target=self._run, args=(on_end,), name=f"feed-{self.worker}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(on_end,), name=f"feed-{self.worker}", daemon=True
+        )
         self._thread.start()
 
     @property
@@ -207,18 +239,23 @@ class _Stream:
         if self._termination or self._end is not None or self._next < 0 or result is self._latest:
             return
         if step != self._next:
-            self.terminate(f"the results are not consecutive: step {step} follows step {self._next - 1}")
+            self.terminate(
+                f"the results are not consecutive: step {step} follows step {self._next - 1}"
+            )
         elif self._hold(result) and self._limit.exceeded(len(self._queue), result.buffer.nbytes):
             waiting = len(self._queue) * result.buffer.nbytes
             self.terminate(
-                f"the joining worker is too far behind: {len(self._queue)} results are queued ({waiting / 1e6:.1f} MB)"
+                f"the joining worker is too far behind: {len(self._queue)} results are queued "
+                f"({waiting / 1e6:.1f} MB)"
             )
 
     def end_if_member(self, world: WorldChanged) -> None:
         """End the stream after the queued results if the joining worker is a member of the given membership."""
         self._world = world
         # The same process may have registered a later incarnation while the stream was open.
-        here = any(m.worker == self.worker and m.incarnation >= self._incarnation for m in world.members)
+        here = any(
+            m.worker == self.worker and m.incarnation >= self._incarnation for m in world.members
+        )
         if here and not self._termination and self._end is None and self._next >= 0:
             self._end = (self._next - 1, world.generation)
             self._changed.set()
@@ -255,7 +292,9 @@ class _Stream:
         lower_thread_priority()
         try:
             with self._sock:
-                with contextlib.suppress(OSError, peer_connection.Broken, KeyError, TypeError, ValueError):
+                with contextlib.suppress(
+                    OSError, peer_connection.Broken, KeyError, TypeError, ValueError
+                ):
                     self._sock.settimeout(peer_connection.SILENCE)
                     request = peer_connection.receive(self._sock, 4096)
                     peer_connection.send(self._sock, self._begin(request["after"]))
@@ -270,7 +309,9 @@ class _Stream:
     def _received_goodbye(self) -> bool:
         """Return whether the joining worker has announced that it will not reconnect."""
         with contextlib.suppress(OSError, peer_connection.Broken):
-            return peer_connection.pending(self._sock) and "bye" in peer_connection.receive(self._sock, 4096)
+            return peer_connection.pending(self._sock) and "bye" in peer_connection.receive(
+                self._sock, 4096
+            )
         return False
 
     def _begin(self, after: int | None) -> dict[str, Any]:
@@ -283,7 +324,9 @@ class _Stream:
             self._next, chain = latest + 1, driver.state.chain
             lacking = 0 if after is None else latest - int(after)
             kept = (
-                [driver.state.results.get(latest + 1 - n) for n in range(lacking, 0, -1)] if lacking < _MAX_KEPT else []
+                [driver.state.results.get(latest + 1 - n) for n in range(lacking, 0, -1)]
+                if lacking < _MAX_KEPT
+                else []
             )
             held = [result for result in kept if result is not None]
             if held and len(held) == len(kept):
@@ -296,8 +339,12 @@ class _Stream:
             return reply
 
     def _send_next(self) -> bool:
-        """Send the next result or a keepalive to the joining worker. Return False when the stream has ended."""
-        sock, driver = self._sock, self._driver
+        """Send the next result or a keepalive to the joining worker.
+
+        Return False when the stream has ended.
+        """
+        sock = self._sock
+        driver = self._driver
         changed = self._changed.wait(peer_connection.ALIVE)
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
@@ -306,12 +353,17 @@ class _Stream:
                 self._changed.clear()
         if result is not None:
             try:
-                head = {"result": msgpack_codec.encode(result.commit), "bytes": result.buffer.nbytes}
+                head = {
+                    "result": msgpack_codec.encode(result.commit),
+                    "bytes": result.buffer.nbytes,
+                }
                 if self._shape is None or not result.shape.matches(self._shape):
                     self._shape = result.shape
                     head["shape"] = result.shape.encode()
                 peer_connection.send(sock, head)
-                peer_connection.send_bytes(sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline)
+                peer_connection.send_bytes(
+                    sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline
+                )
             finally:
                 with driver.lock:
                     self._release(result)
@@ -324,7 +376,8 @@ class _Stream:
             self._ended_cleanly = True
             return False
         if not changed:
-            if peer_connection.pending(sock):  # The client sends nothing else, so it has closed the connection.
+            # The client sends nothing else, so it has closed the connection.
+            if peer_connection.pending(sock):
                 return False
             peer_connection.send(sock, {"alive": latest})
         return True

@@ -6,7 +6,8 @@
            or {never}       The reason why no member can, because the state cannot be serialized.
            or {step, chain, layout, ledger, script, size}, the bytes, {hash}
 
-`hash` is the xxh3-128 of the encoded layout and the bytes. Clients that ask at the same time share one copy.
+`hash` is the xxh3-128 of the encoded layout and the bytes. Clients that ask at the same time share
+one copy.
 """
 
 from __future__ import annotations
@@ -34,14 +35,18 @@ from reknit.worker.ring.runtime.driver import RingDriver
 
 
 class _Unavailable(Exception):
-    """Raised when this worker cannot provide its training state. The argument is the reply to the requester."""
+    """Raised when this worker cannot provide its training state.
+
+    The argument is the reply to the requester.
+    """
 
 
 class StateServer(SideServer):
     """Sends copies of the training state to syncing workers, with one thread for each connection.
 
     Args:
-        prepare: Called on the serving thread to map the memory for a copy. Its result is kept until the copy is made.
+        prepare: Called on the serving thread to map the memory for a copy. Its result is kept until
+            the copy is made.
     """
 
     def __init__(self, driver: RingDriver, prepare: Callable[[], object] = lambda: None) -> None:
@@ -66,7 +71,8 @@ class StateServer(SideServer):
 
     def _wait_for_copy(self, sock: socket.socket, min_step: int) -> StateCopy:
         """Request a copy of the state from the training thread, and send keepalives until the copy is ready."""
-        driver, request = self._driver, CopyRequest(min_step)
+        driver = self._driver
+        request = CopyRequest(min_step)
         memory = self._prepare()  # noqa: F841 - The reference keeps the memory mapped.
         last_sent = time.monotonic()
         driver.send(ev.CopyRequested(request))
@@ -99,12 +105,21 @@ class StateServer(SideServer):
             return
         if driver.state.training_step is None or driver.state.syncing:
             raise _Unavailable({"cannot": "this worker has no training state to send"})
-        if driver.state.training_step >= driver.state.total and driver.state.training_step < request.min_step:
+        if (
+            driver.state.training_step >= driver.state.total
+            and driver.state.training_step < request.min_step
+        ):
             raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
 
 
 def _send(sock: socket.socket, copy: StateCopy) -> None:
-    head = {"step": copy.step, "chain": copy.chain, "layout": copy.layout, "ledger": copy.ledger, "script": copy.script}
+    head = {
+        "step": copy.step,
+        "chain": copy.chain,
+        "layout": copy.layout,
+        "ledger": copy.ledger,
+        "script": copy.script,
+    }
     peer_connection.send(sock, head | {"size": len(copy.memory)})
     digest = xxhash.xxh3_128(copy.layout)
     for at in range(0, len(copy.memory), peer_connection.SLICE):
@@ -115,9 +130,12 @@ def _send(sock: socket.socket, copy: StateCopy) -> None:
 
 
 _RETRY_DELAY = 0.1
-_MAX_HEADER_BYTES = 1 << 31  # The header includes serialized values, which may be as large as the model.
+# The header includes serialized values, which may be as large as the model.
+_MAX_HEADER_BYTES = 1 << 31
 _SOURCE_TIMEOUT = 20.0
-"""Seconds that a peer has to reach the requested step, before the state is requested from another peer."""
+"""Seconds that a peer has to reach the requested step, before the state is requested from another
+peer.
+"""
 _log = log.get("learning")
 
 
@@ -129,10 +147,13 @@ class StateFetcher:
     """Fetches the training state in the background, trying one peer after another until a copy is accepted.
 
     Args:
-        on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must not block.
+        on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must
+            not block.
     """
 
-    def __init__(self, driver: RingDriver, *, on_mismatch: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self, driver: RingDriver, *, on_mismatch: Callable[[], object] = lambda: None
+    ) -> None:
         self._driver = driver
         self._on_mismatch = on_mismatch
         self._condition = threading.Condition()
@@ -147,13 +168,19 @@ class StateFetcher:
         self.failures: list[str] = []  # The latest errors, for diagnostics.
 
     def set_sources(self, members: Sequence[Member], generation: int) -> None:
-        """Set the workers from which the training state can be fetched. A transfer in progress continues."""
+        """Set the workers from which the training state can be fetched.
+
+        A transfer in progress continues.
+        """
         with self._condition:
             self._sources, self._generation = tuple(members), generation
             self._condition.notify_all()
 
     def fetch(self, min_step: int, chain: int | None = None) -> None:
-        """Start fetching the state of `min_step` or later. `chain` is the rolling hash before that step, if known."""
+        """Start fetching the state of `min_step` or later.
+
+        `chain` is the rolling hash before that step, if known.
+        """
         with self._condition:
             self._closed = False
             self._min_step = min_step
@@ -183,7 +210,10 @@ class StateFetcher:
                 self._accept(copy)
 
     def stop(self) -> None:
-        """Stop the thread that fetches the training state. `fetch` can be called again afterwards."""
+        """Stop the thread that fetches the training state.
+
+        `fetch` can be called again afterwards.
+        """
         with self._condition:
             self._closed = True
             thread, self._thread = self._thread, None
@@ -211,7 +241,16 @@ class StateFetcher:
             except StateNotSerializable as error:
                 self._driver.refuse(f"failed to fetch the training state: {error}")
                 return
-            except (Refused, OSError, Broken, WireError, KeyError, TypeError, ValueError, OverflowError) as error:
+            except (
+                Refused,
+                OSError,
+                Broken,
+                WireError,
+                KeyError,
+                TypeError,
+                ValueError,
+                OverflowError,
+            ) as error:
                 turn += 1
                 self._record_failure(f"{source.worker}: {type(error).__name__}: {error}")
                 with self._condition:
@@ -225,8 +264,11 @@ class StateFetcher:
 
     def _request_copy(self, source: Member, generation: int, min_step: int) -> StateCopy:
         """Download a copy of the training state from one peer, verify its hash, and return it."""
-        driver, context = self._driver, self._driver.context
-        greeting = Hello(context.job, "state", generation, driver.worker, driver.state.incarnation, source.worker)
+        driver = self._driver
+        context = self._driver.context
+        greeting = Hello(
+            context.job, "state", generation, driver.worker, driver.state.incarnation, source.worker
+        )
         with peer_connection.connect(
             source,
             greeting,
@@ -252,7 +294,9 @@ class StateFetcher:
             if peer_connection.receive(sock)["hash"] != digest.digest():
                 raise Broken("the received state does not match its hash")
             ledger, script = b"" + answer["ledger"], b"" + answer["script"]
-            return StateCopy(int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script)
+            return StateCopy(
+                int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script
+            )
 
     def _cancelled(self) -> bool:
         return self._closed or self._min_step is None
@@ -264,7 +308,10 @@ class StateFetcher:
                 peer_connection.shutdown(sock)
 
     def _accept(self, copy: StateCopy) -> None:
-        """Pass a fetched training state to the protocol if it is recent and valid. The lock must be held."""
+        """Pass a fetched training state to the protocol if it is recent and valid.
+
+        The lock must be held.
+        """
         if self._min_step is None or copy.step < self._min_step:
             return
         chain = self._chains.get(copy.step)
@@ -272,11 +319,13 @@ class StateFetcher:
             self._early_copy = copy  # The catch-up stream has not reached that step yet.
         elif chain is not None and chain != copy.chain:
             self._record_failure(
-                f"the rolling hash before step {copy.step} is {copy.chain:016x}, expected {chain:016x}"
+                f"the rolling hash before step {copy.step} is {copy.chain:016x}, expected "
+                f"{chain:016x}"
             )
             self._on_mismatch()
         elif self._driver.offer_state(copy):
-            self._min_step, self._chains = None, {}
+            self._min_step = None
+            self._chains = {}
             _log.debug("state received", step=copy.step, mb=len(copy.memory) // 10**6)
 
     def _record_failure(self, why: str) -> None:

@@ -1,6 +1,8 @@
-"""Ring mode gives the weights of a plain loop on every device and transport, for any block size and failure history.
+"""Ring mode gives the weights of a plain loop on every device and transport, for any block size and
+failure history.
 
-``make test-gpu`` and ``make test-cuda`` run the cases that are marked ``gpu``. The other cases need no GPU.
+``make test-gpu`` and ``make test-cuda`` run the cases that are marked ``gpu``. The other cases need
+no GPU.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ GPUS = torch.cuda.device_count()
         pytest.param(("cuda", "nccl"), id="cuda-nccl", marks=pytest.mark.gpu),
     ]
 )
-def group(request: pytest.FixtureRequest, endpoint: Endpoint, tmp_path: Path) -> Iterator[WorkerGroup]:
+def group(
+    request: pytest.FixtureRequest, endpoint: Endpoint, tmp_path: Path
+) -> Iterator[WorkerGroup]:
     device, transport = request.param
     with WorkerGroup(endpoint, tmp_path, "support.scripts.on_device:train", device=device) as group:
         group.transport, group.verifies = transport, True

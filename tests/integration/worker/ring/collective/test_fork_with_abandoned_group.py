@@ -1,4 +1,6 @@
-"""Tests that a process group that was abandoned after a failure does not break forked data loader workers."""
+"""Tests that a process group that was abandoned after a failure does not break forked data loader
+workers.
+"""
 
 from __future__ import annotations
 

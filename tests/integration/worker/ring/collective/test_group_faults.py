@@ -1,4 +1,6 @@
-"""Tests that the gloo transport loses no step when a worker process dies or hangs in any phase of an all-reduce."""
+"""Tests that the gloo transport loses no step when a worker process dies or hangs in any phase of
+an all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ EACH_FAULT = pytest.mark.parametrize("fault", ["dies", "hangs"])
 @pytest.fixture
 def group(endpoint: Endpoint, tmp_path: Path) -> Iterator[WorkerGroup]:
     script = "support.scripts.transport_phases:train"
-    with WorkerGroup(endpoint, tmp_path, script, device="cpu", block_size=BLOCK_SIZE, hold_step=STEP) as group:
+    with WorkerGroup(
+        endpoint, tmp_path, script, device="cpu", block_size=BLOCK_SIZE, hold_step=STEP
+    ) as group:
         group.transport, group.verifies = "gloo", True
         yield group
 
@@ -37,7 +41,10 @@ def others(victim: str) -> list[str]:
 
 
 def fail_and_evict(group: WorkerGroup, victim: str, fault: str) -> None:
-    """Kill or stop a worker. A stopped worker keeps its connections open until the end of the test."""
+    """Kill or stop a worker.
+
+    A stopped worker keeps its connections open until the end of the test.
+    """
     if fault == "dies":
         group.kill(victim)
     else:
@@ -46,7 +53,9 @@ def fail_and_evict(group: WorkerGroup, victim: str, fault: str) -> None:
 
 
 def assert_matches_plain_loop(group: WorkerGroup, workers: Sequence[str]) -> None:
-    assert group.finish(*workers) == dict.fromkeys(workers, plain_loop(group.options["device"], BLOCK_SIZE))
+    assert group.finish(*workers) == dict.fromkeys(
+        workers, plain_loop(group.options["device"], BLOCK_SIZE)
+    )
 
 
 @EACH_FAULT
@@ -64,7 +73,10 @@ def assert_matches_plain_loop(group: WorkerGroup, workers: Sequence[str]) -> Non
 def test_survivors_match_plain_loop_when_a_peer_fails(
     group: WorkerGroup, phase: str, step: int, victim: str, fault: str
 ) -> None:
-    """Only the victim blocks. The survivors report that they have entered the phase, and then wait for the victim."""
+    """Only the victim blocks.
+
+    The survivors report that they have entered the phase, and then wait for the victim.
+    """
     group.want(*WORKERS, point=phase)
     group.go(*others(victim), point=phase)
     group.start(*WORKERS, hold_step=step)
@@ -90,7 +102,9 @@ def test_result_is_resent_when_a_peer_fails_before_forwarding_the_control_messag
 
 
 def transfer_bucket_during_backward(group: WorkerGroup) -> None:
-    """Start training with overlap, and wait until a bucket was transferred while all backward passes are blocked."""
+    """Start training with overlap, and wait until a bucket was transferred while all backward
+    passes are blocked.
+    """
     group.overlap = True
     group.want(*WORKERS, point="backward")
     group.want(*WORKERS, point="partial_sums")
@@ -110,7 +124,9 @@ def test_overlapped_buckets_match_plain_loop(group: WorkerGroup, device: str) ->
 
 
 @EACH_FAULT
-def test_survivors_match_plain_loop_when_a_peer_fails_during_overlap(group: WorkerGroup, fault: str) -> None:
+def test_survivors_match_plain_loop_when_a_peer_fails_during_overlap(
+    group: WorkerGroup, fault: str
+) -> None:
     transfer_bucket_during_backward(group)
     fail_and_evict(group, "w1", fault)
     group.go(*others("w1"), point="backward")

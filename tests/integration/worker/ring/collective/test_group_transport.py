@@ -24,9 +24,16 @@ from reknit.worker.ring.collective.step_agreement import StepDecision, StepReque
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
 
-W, V = (flat_layout.pack_schema([TensorSpec(name, "float32", (size,))]) for name, size in (("w", 100), ("v", 20)))
-SHAPE = Shape((Section("f4", 0, 400, gradients=True), Section("f8", 400, 424), Section("raw", 424, 440)), W)
-OTHER = Shape((Section("f4", 0, 80, gradients=True), Section("f8", 80, 104), Section("raw", 104, 120)), V)
+W, V = (
+    flat_layout.pack_schema([TensorSpec(name, "float32", (size,))])
+    for name, size in (("w", 100), ("v", 20))
+)
+SHAPE = Shape(
+    (Section("f4", 0, 400, gradients=True), Section("f8", 400, 424), Section("raw", 424, 440)), W
+)
+OTHER = Shape(
+    (Section("f4", 0, 80, gradients=True), Section("f8", 80, 104), Section("raw", 104, 120)), V
+)
 OWNERS = (Range(worker="a", first=0, end=1), Range(worker="b", first=1, end=3))
 
 
@@ -40,11 +47,16 @@ class WorkerPair:
             (Link(a2, "previous", 1, lambda: None), Link(a1, "next", 1, lambda: None)),
             (Link(b1, "previous", 1, lambda: None), Link(b2, "next", 1, lambda: None)),
         ]
-        self.transports = [GroupTransport(torch.device("cpu"), make, lambda: self.moved) for _ in range(2)]
+        self.transports = [
+            GroupTransport(torch.device("cpu"), make, lambda: self.moved) for _ in range(2)
+        ]
 
     def work(self, rank: int, shape: Shape = SHAPE) -> Reduction:
         buffers = {number: slot(number, shape) for number in ((0,), (1, 2))[rank]}
-        mine = [SlotSum(n, n + 1, b, torch.from_numpy(b[: shape.gradient_bytes])) for n, b in buffers.items()]
+        mine = [
+            SlotSum(n, n + 1, b, torch.from_numpy(b[: shape.gradient_bytes]))
+            for n, b in buffers.items()
+        ]
         return Reduction(
             step=5,
             slots=3,
@@ -68,7 +80,9 @@ class WorkerPair:
                 answers[rank] = self.transports[rank].reduce(works[rank])
             except Exception as error:  # noqa: BLE001 - the test inspects the exception
                 answers[rank] = error
-                self.links[rank][1].abort() if not isinstance(error, LinkBroken | ProcessGroupUnusable) else None
+                self.links[rank][1].abort() if not isinstance(
+                    error, LinkBroken | ProcessGroupUnusable
+                ) else None
 
         threads = [threading.Thread(target=one, args=(rank,), daemon=True) for rank in range(2)]
         for thread in threads:
@@ -139,7 +153,9 @@ def test_differing_schemas_raise_schema_mismatch(workers: WorkerPair) -> None:
     assert isinstance(answers[1], SchemaMismatch)
 
 
-def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
 
     def make(*_: Any) -> None:
@@ -149,10 +165,14 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(monke
     try:
         for _ in range(group_transport.MAX_FAILURES - 1):
             answers = workers.reduce([workers.work(0), workers.work(1)])
-            assert [str(a) for a in answers] == ["link to the previous worker: process group: no response"] * 2
+            assert [str(a) for a in answers] == [
+                "link to the previous worker: process group: no response"
+            ] * 2
         answers = workers.reduce([workers.work(0), workers.work(1)])
         assert all(
-            isinstance(a, ProcessGroupUnusable) and "3 times in a row" in str(a) and "firewall" in a.hint
+            isinstance(a, ProcessGroupUnusable)
+            and "3 times in a row" in str(a)
+            and "firewall" in a.hint
             for a in answers
         )
     finally:
@@ -167,7 +187,9 @@ def test_stalled_reduction_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         works = [workers.work(0), workers.work(1)]
         answers = workers.reduce(works)
-        assert all(isinstance(a, LinkBroken) and "timed out after 2 s" in str(a) for a in answers), answers
+        assert all(
+            isinstance(a, LinkBroken) and "timed out after 2 s" in str(a) for a in answers
+        ), answers
     finally:
         over.set()
         workers.close()

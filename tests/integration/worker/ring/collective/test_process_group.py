@@ -1,4 +1,6 @@
-"""Tests for process group rendezvous through a store that exchanges its keys once over the ring's links."""
+"""Tests for process group rendezvous through a store that exchanges its keys once over the ring's
+links.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,18 @@ from support.ring.pairs import pair
 
 
 def run_on_all_ranks(size: int, do: Callable[[int, Store], object]) -> list[object]:
-    """Call `do` concurrently for every rank of a ring, each with its own store, and return the results."""
+    """Call `do` concurrently for every rank of a ring, each with its own store, and return the
+    results.
+    """
     pairs = [pair() for _ in range(size)]
     following = [Link(a, "next", 1, lambda: None) for a, _ in pairs]
     previous = [Link(pairs[i - 1][1], "previous", 1, lambda: None) for i in range(size)]
     answers: list[object] = [None] * size
 
     def run_rank(rank: int) -> None:
-        store = RendezvousStore(lambda mine: all_gather(rank, size, previous[rank], following[rank], mine))
+        store = RendezvousStore(
+            lambda mine: all_gather(rank, size, previous[rank], following[rank], mine)
+        )
         answers[rank] = do(rank, store)
 
     threads = [threading.Thread(target=run_rank, args=(rank,), daemon=True) for rank in range(size)]

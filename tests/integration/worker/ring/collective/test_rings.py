@@ -1,4 +1,6 @@
-"""Tests that rings reducing over a process group give results bitwise identical to TCP, even under failures."""
+"""Tests that rings reducing over a process group give results bitwise identical to TCP, even under
+failures.
+"""
 
 from __future__ import annotations
 
@@ -146,17 +148,23 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
     rng = random.Random(1000 + seed)
     total = 40
     expected = alone(total)
-    here = [rings.add(worker(f"w{number}", total=total)).name for number in range(rng.randrange(2, 5))]
+    here = [
+        rings.add(worker(f"w{number}", total=total)).name for number in range(rng.randrange(2, 5))
+    ]
     rings.world(here)
     history = [str(here)]
     for number in range(rng.randrange(4, 9)):
         until, deadline = rng.randrange(total), time.monotonic() + rng.random() * 0.1
-        while time.monotonic() < deadline and all(rings.workers[n].driver.state.step < until for n in here):
+        while time.monotonic() < deadline and all(
+            rings.workers[n].driver.state.step < until for n in here
+        ):
             time.sleep(0.0005)
         if any(rings.workers[n].outcome for n in here):
             break
         started = [
-            n for n in here if rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0
+            n
+            for n in here
+            if rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > 0
         ]
         event = rng.choice(["kill", "join", "same", "kill+join", "reorder"])
         victim = rng.choice(here)
@@ -164,7 +172,9 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
             here.remove(victim)
             rings.workers[victim].kill()
         if "join" in event:
-            here.append(rings.add(worker(f"j{number}", total=total, seed=99 if started else 0)).name)
+            here.append(
+                rings.add(worker(f"j{number}", total=total, seed=99 if started else 0)).name
+            )
         if event == "reorder":
             rng.shuffle(here)
         history.append(f"{event} {victim}: {here}")
@@ -172,14 +182,21 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
     rings.world(here)
     over = [rings.workers[n].driver.state.generation for n in here if rings.workers[n].outcome]
     if over:
-        here = [n for n in here if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)]
+        here = [
+            n
+            for n in here
+            if rings.workers[n].outcome or rings.workers[n].driver.state.generation == max(over)
+        ]
     got = set(rings.finish(here))
-    assert got == {expected}, "\n".join([*history, *(w.diagnostics() for w in rings.workers.values())])
+    assert got == {expected}, "\n".join(
+        [*history, *(w.diagnostics() for w in rings.workers.values())]
+    )
 
 
 @pytest.mark.slow
 def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
-    # gloo cannot abort an operation, so the threads of an abandoned group can remain until it times out.
+    # gloo cannot abort an operation, so the threads of an abandoned group can remain until it times
+    # out.
     monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 10.0)
     for n in ("a", "b", "c"):
         rings.add(worker(n, total=100_000))
@@ -189,14 +206,19 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
         now = rings.workers["a"].driver.state.step
         wait_until(
             lambda: all(
-                rings.workers[n].driver.state.up_to_date and rings.workers[n].driver.state.step > now for n in here
+                rings.workers[n].driver.state.up_to_date
+                and rings.workers[n].driver.state.step > now
+                for n in here
             )
         )
 
     def held() -> tuple[int, int]:
-        return len(list(Path("/proc/self/fd").iterdir())), len(list(Path("/proc/self/task").iterdir()))
+        return len(list(Path("/proc/self/fd").iterdir())), len(
+            list(Path("/proc/self/task").iterdir())
+        )
 
-    native_threads = held()[1] - threading.active_count()  # Libraries that earlier tests have used keep thread pools.
+    # Libraries that earlier tests have used keep thread pools.
+    native_threads = held()[1] - threading.active_count()
     change("a", "b", "c")
     change("a", "b")
     wait_until(lambda: held()[1] <= threading.active_count() + native_threads + 12)
@@ -205,18 +227,23 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
         change("a", "b", "c")
         change("a", "b")
     wait_until(
-        lambda: held()[0] <= descriptors + 2 and held()[1] <= threads + 2, what="threads and descriptors are released"
+        lambda: held()[0] <= descriptors + 2 and held()[1] <= threads + 2,
+        what="threads and descriptors are released",
     )
     assert not any(w.error for w in rings.workers.values())
 
 
 @pytest.mark.parametrize("count", [2, 3, pytest.param(4, marks=pytest.mark.slow)])
 def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline, count):
-    """A worker dies in the second step's reduction. The others abandon the group and use the recovery handshake."""
+    """A worker dies in the second step's reduction.
+
+    The others abandon the group and use the recovery handshake.
+    """
     monkeypatch.setattr(group_transport, "BUCKET_BYTES", 4096)
     names = [f"w{i}" for i in range(count)]
     pieces = -(-SHAPE.gradient_bytes // 4096)
-    for tick in range(pieces + 2 * count - 3):  # This is the maximum number of exchanges in one reduction.
+    # This is the maximum number of exchanges in one reduction.
+    for tick in range(pieces + 2 * count - 3):
         victim = names[tick % count]
         dead, over = threading.Event(), threading.Event()
 
@@ -229,7 +256,11 @@ def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline,
         rings = Rings()
         try:
             for n in names:
-                rings.add(worker(n, group=functools.partial(Backend, tick=dies) if n == victim else Backend))
+                rings.add(
+                    worker(
+                        n, group=functools.partial(Backend, tick=dies) if n == victim else Backend
+                    )
+                )
             rings.world(names)
             assert dead.wait(30)
             rings.workers[victim].kill()
@@ -237,7 +268,9 @@ def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline,
             rings.world(rest)
             assert set(rings.finish(rest)) == {baseline}, (tick, victim)
             for n in rest:
-                assert len(rings.workers[n].computed) == len(set(rings.workers[n].computed)), "computed twice"
+                assert len(rings.workers[n].computed) == len(set(rings.workers[n].computed)), (
+                    "computed twice"
+                )
                 assert rings.workers[n].applied == list(range(TOTAL))
         finally:
             over.set()

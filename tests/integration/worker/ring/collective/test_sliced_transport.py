@@ -1,4 +1,6 @@
-"""Tests the all-reduce of one host against a plain loop, with workers that die or freeze in each of its phases."""
+"""Tests the all-reduce of one host against a plain loop, with workers that die or freeze in each of
+its phases.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from support.ring.rings import FLOATS, FakeWorker, Rings, gradient, wait_until
 
 SLOTS, TOTAL = 8, 12
 Hook = Callable[[str, int, str], None]
-"""Receives the name of a worker, the step, and the phase of the all-reduce that the worker is about to start."""
+"""Receives the name of a worker, the step, and the phase of the all-reduce that the worker is about
+to start.
+"""
 
 
 @pytest.fixture
@@ -36,7 +40,9 @@ def hooks(monkeypatch: pytest.MonkeyPatch, rings: Rings) -> list[Hook]:
     exchange = sliced_transport._exchange
 
     def observed(work: Reduction, number: int, payload: bytes) -> list[bytes]:
-        name = next(w.name for w in rings.workers.values() if w.ring_thread.links.previous is work.previous)
+        name = next(
+            w.name for w in rings.workers.values() if w.ring_thread.links.previous is work.previous
+        )
         for hook in hooks:
             hook(name, work.step, ("offer", "barrier", "decide")[number - 1])
         payloads = exchange(work, number, payload)
@@ -48,35 +54,53 @@ def hooks(monkeypatch: pytest.MonkeyPatch, rings: Rings) -> list[Hook]:
     return hooks
 
 
-def start(rings: Rings, names: str, *, private: str = "", used: Callable[[int], int] | None = None) -> None:
+def start(
+    rings: Rings, names: str, *, private: str = "", used: Callable[[int], int] | None = None
+) -> None:
     for name in names:
-        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, used=used, sliced=True, shares=name not in private))
+        rings.add(
+            FakeWorker(
+                name, slots=SLOTS, total=TOTAL, used=used, sliced=True, shares=name not in private
+            )
+        )
     rings.world(names)
 
 
-def assert_reference_weights(rings: Rings, names: str, used: Callable[[int], int] = lambda _step: SLOTS) -> None:
+def assert_reference_weights(
+    rings: Rings, names: str, used: Callable[[int], int] = lambda _step: SLOTS
+) -> None:
     weights = np.random.default_rng(0).standard_normal(FLOATS).astype(np.float32)
     for step in range(TOTAL):
-        total = functools.reduce(np.add, (gradient(step, slot, weights) for slot in range(used(step))))
+        total = functools.reduce(
+            np.add, (gradient(step, slot, weights) for slot in range(used(step)))
+        )
         weights = weights - np.float32(1e-3) * total / np.float32(SLOTS)
     rings.finish(names)
     assert {rings.workers[name].weights.tobytes() for name in names} == {weights.tobytes()}
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde", "abcdefghij"])
-def test_training_threads_compute_the_ordered_sum(rings: Rings, hooks: list[Hook], names: str) -> None:
+def test_training_threads_compute_the_ordered_sum(
+    rings: Rings, hooks: list[Hook], names: str
+) -> None:
     calls = set()
     hooks.append(
-        lambda name, step, _: calls.add((name, step, threading.current_thread() is rings.workers[name].thread))
+        lambda name, step, _: calls.add(
+            (name, step, threading.current_thread() is rings.workers[name].thread)
+        )
     )
     start(rings, names)
     assert_reference_weights(rings, names)
     # The ring threads agree on shared memory in the first step. Spares have no slots.
-    expected = {(name, step, step > 0 and name in names[:SLOTS]) for name in names for step in range(TOTAL)}
+    expected = {
+        (name, step, step > 0 and name in names[:SLOTS]) for name in names for step in range(TOTAL)
+    }
     assert calls == expected
 
 
-def test_survivors_finish_the_interrupted_step_in_shared_memory(rings: Rings, hooks: list[Hook]) -> None:
+def test_survivors_finish_the_interrupted_step_in_shared_memory(
+    rings: Rings, hooks: list[Hook]
+) -> None:
     calls = []
     hooks.append(lambda *call: calls.append(call))
     for name in "abc":
@@ -98,7 +122,9 @@ def test_workers_without_samples_add_nothing(rings: Rings) -> None:
     assert_reference_weights(rings, "abcd", used)
 
 
-def test_ring_is_used_if_one_worker_does_not_share_its_buffers(rings: Rings, hooks: list[Hook]) -> None:
+def test_ring_is_used_if_one_worker_does_not_share_its_buffers(
+    rings: Rings, hooks: list[Hook]
+) -> None:
     calls = []
     hooks.append(lambda *call: calls.append(call))
     start(rings, "abc", private="b")
@@ -129,7 +155,9 @@ def test_frozen_worker_neither_stops_the_survivors_nor_commits_what_it_reads_lat
     finally:
         worker.outcome = ""
         resumed.set()
-    assert all(len(set(computed := rings.workers[name].computed)) == len(computed) for name in survivors)
+    assert all(
+        len(set(computed := rings.workers[name].computed)) == len(computed) for name in survivors
+    )
     wait_until(lambda: any(isinstance(event, RingBroken) for event in worker.sink.events))
     assert worker.driver.state.step == 4
 
@@ -160,17 +188,29 @@ def test_slice_that_is_copied_incorrectly_is_not_committed(
 ) -> None:
     reduce, broken = sliced_transport.SlicedTransport._reduce, []
 
-    def reads_stale_slice(self: sliced_transport.SlicedTransport, work: Reduction, offers: list) -> object:
-        if work.step == 4 and not broken and work.previous is rings.workers[victim].ring_thread.links.previous:
+    def reads_stale_slice(
+        self: sliced_transport.SlicedTransport, work: Reduction, offers: list
+    ) -> object:
+        if (
+            work.step == 4
+            and not broken
+            and work.previous is rings.workers[victim].ring_thread.links.previous
+        ):
             broken.append(victim)
             other = offers[work.route.place - 1]
-            offers[work.route.place - 1] = type(other)(other.name, other.sums[0][2], other.sums, has_new_shape=False)
+            offers[work.route.place - 1] = type(other)(
+                other.name, other.sums[0][2], other.sums, has_new_shape=False
+            )
         return reduce(self, work, offers)
 
     monkeypatch.setattr(sliced_transport.SlicedTransport, "_reduce", reads_stale_slice)
     start(rings, "abc")
     events = (event for worker in rings.workers.values() for event in worker.sink.events)
-    wait_until(lambda: any(getattr(e, "diverged", 0) for w in rings.workers.values() for e in w.sink.events))
+    wait_until(
+        lambda: any(
+            getattr(e, "diverged", 0) for w in rings.workers.values() for e in w.sink.events
+        )
+    )
     assert all(event.step == 4 for event in events if isinstance(event, RingBroken))
     rings.world("abc")
     assert_reference_weights(rings, "abc")
@@ -189,10 +229,14 @@ def test_ring_recovers_while_a_training_thread_is_busy(rings: Rings) -> None:
     assert_reference_weights(rings, "ab")
 
 
-def test_fatal_error_reaches_a_training_thread_that_waits_for_a_peer(rings: Rings, hooks: list[Hook]) -> None:
+def test_fatal_error_reaches_a_training_thread_that_waits_for_a_peer(
+    rings: Rings, hooks: list[Hook]
+) -> None:
     waiting = threading.Event()
     hooks.append(lambda *call: waiting.set() if call == ("a", 5, "offer") else None)
-    first, second = (rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, sliced=True)) for name in "ab")
+    first, second = (
+        rings.add(FakeWorker(name, slots=SLOTS, total=TOTAL, sliced=True)) for name in "ab"
+    )
     second.pause_at(5)
     rings.world("ab")
     wait_until(waiting.is_set)
@@ -209,7 +253,11 @@ def test_exception_from_a_signal_handler_breaks_the_ring_instead_of_blocking_it(
 
     hooks.append(interrupt)
     start(rings, "ab")
-    wait_until(lambda: all(any(isinstance(e, RingBroken) for e in w.sink.events) for w in rings.workers.values()))
+    wait_until(
+        lambda: all(
+            any(isinstance(e, RingBroken) for e in w.sink.events) for w in rings.workers.values()
+        )
+    )
     wait_until(lambda: isinstance(rings.workers["a"].error, KeyboardInterrupt))
     rings.world("b")
     assert_reference_weights(rings, "b")
@@ -223,7 +271,9 @@ def test_slices_cover_the_buffer_once_and_equally(adders: tuple[int, ...]) -> No
         Section("f8", 3_000_024, 3_000_048),
     )
     slices = sliced_transport._slices(sections, adders)
-    assert [chunk.start for _, chunk in slices] + [3_000_048] == [0] + [chunk.end for _, chunk in slices]
+    assert [chunk.start for _, chunk in slices] + [3_000_048] == [0] + [
+        chunk.end for _, chunk in slices
+    ]
     shares = [sum(chunk.nbytes for place, chunk in slices if place == adder) for adder in adders]
     assert max(shares) - min(shares) < 4096 * (len(adders) + 1)
 
@@ -239,6 +289,11 @@ def test_blocks_are_added_in_the_canonical_order() -> None:
     }
     out = np.empty(4 * FLOATS, np.uint8)
     sliced_transport._add(
-        Blocks(3, 8), Chunk("f4", 0, len(out)), [(r, v.view(np.uint8)) for r, v in terms.items()], out
+        Blocks(3, 8),
+        Chunk("f4", 0, len(out)),
+        [(r, v.view(np.uint8)) for r, v in terms.items()],
+        out,
     )
-    assert out.tobytes() == (((g[0] + g[1] + g[2]) + (g[3] + g[4] + g[5])) + (g[6] + g[7])).tobytes()
+    assert (
+        out.tobytes() == (((g[0] + g[1] + g[2]) + (g[3] + g[4] + g[5])) + (g[6] + g[7])).tobytes()
+    )

@@ -1,4 +1,5 @@
-"""Tests for multi-process training that reduces gradients over a process group, with gloo standing in for NCCL.
+"""Tests for multi-process training that reduces gradients over a process group, with gloo standing
+in for NCCL.
 
 Every run must lose no step and be bitwise identical to a single worker over TCP.
 """
@@ -36,7 +37,9 @@ def group(endpoint: Endpoint, tmp_path: Path):
 
 
 def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, ...]) -> None:
-    """Check that every recorded step matches `expected`, and that the workers in `whole` recorded all steps."""
+    """Check that every recorded step matches `expected`, and that the workers in `whole` recorded
+    all steps.
+    """
     for worker, result in results.items():
         for step, reported in result["trail"].items():
             assert reported == expected["trail"][step], (worker, step)
@@ -62,7 +65,9 @@ def test_result_is_identical_for_any_number_of_workers(
 def test_nonfinite_gradients_and_unusual_dtypes_are_reduced(
     baseline: dict[str, Any], group: WorkerGroup, case: str
 ) -> None:
-    """Cover Inf and NaN from an overflowing GradScaler, and double, complex, half and integer tensors."""
+    """Cover Inf and NaN from an overflowing GradScaler, and double, complex, half and integer
+    tensors.
+    """
     names = ("w0", "w1", "w2")
     group.start(*names, case=case)
     group.world(*names)
@@ -73,7 +78,9 @@ def test_nonfinite_gradients_and_unusual_dtypes_are_reduced(
 
 
 @pytest.mark.slow
-def test_result_is_identical_after_failure_and_join(baseline: dict[str, Any], group: WorkerGroup) -> None:
+def test_result_is_identical_after_failure_and_join(
+    baseline: dict[str, Any], group: WorkerGroup
+) -> None:
     group.start("w0", "w1", "w2", hold={"w1": (1, 1), "w2": (3, 0)})
     group.world("w0", "w1", "w2")
     group.held("w1")
@@ -88,7 +95,9 @@ def test_result_is_identical_after_failure_and_join(baseline: dict[str, Any], gr
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
-def test_result_is_identical_after_kill_at_random_time(baseline: dict[str, Any], group: WorkerGroup, seed: int) -> None:
+def test_result_is_identical_after_kill_at_random_time(
+    baseline: dict[str, Any], group: WorkerGroup, seed: int
+) -> None:
     rng = random.Random(seed)
     names = ["w0", "w1", "w2", "w3"]
     victim = names[seed]
@@ -97,7 +106,8 @@ def test_result_is_identical_after_kill_at_random_time(baseline: dict[str, Any],
     group.world(*names)
     group.held(victim)
     group.go(victim)
-    time.sleep(rng.random() * 0.03)  # The delay decides whether the kill hits the computation or the reduction.
+    # The delay decides whether the kill hits the computation or the reduction.
+    time.sleep(rng.random() * 0.03)
     group.kill(victim)
     rest = [n for n in names if n != victim]
     group.world(*rest)
@@ -105,7 +115,9 @@ def test_result_is_identical_after_kill_at_random_time(baseline: dict[str, Any],
     assert group.of(RingRecovered)
 
 
-def test_training_continues_after_frozen_worker_is_evicted(baseline: dict[str, Any], group: WorkerGroup) -> None:
+def test_training_continues_after_frozen_worker_is_evicted(
+    baseline: dict[str, Any], group: WorkerGroup
+) -> None:
     group.start("w0", "w1", "w2", hold={"w0": (2, 0), "w2": (5, 0)})
     group.world("w0", "w1", "w2")
     group.held("w0")

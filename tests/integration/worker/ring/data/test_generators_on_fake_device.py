@@ -1,4 +1,7 @@
-"""Tests seeding on the fake device. It runs in a subprocess, because the device cannot be unregistered."""
+"""Tests seeding on the fake device.
+
+It runs in a subprocess, because the device cannot be unregistered.
+"""
 
 from __future__ import annotations
 

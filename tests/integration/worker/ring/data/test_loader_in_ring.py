@@ -1,4 +1,7 @@
-"""A DataLoader in a ring whose workers die and join. The reference is a single worker without loader processes."""
+"""A DataLoader in a ring whose workers die and join.
+
+The reference is a single worker without loader processes.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,9 @@ def test_loader_processes_give_identical_weights_when_workers_die_and_join(
         assert [(e.samples, e.once, e.how) for e in proof.epochs] == [(150, True, "drawn")] * 2
 
 
-def test_worker_is_evicted_when_its_sampler_order_differs(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_worker_is_evicted_when_its_sampler_order_differs(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     expected = alone(SCRIPT, tmp_path, lies="nobody")
     with WorkerGroup(endpoint, tmp_path, SCRIPT, lies="w2") as group:
         group.start("w0", "w1", "w2")

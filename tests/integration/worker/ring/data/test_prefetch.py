@@ -20,14 +20,19 @@ def make_batches(processes: int, data: Noisy | None = None, **more: Any) -> Load
 
 
 def fetched(batches: LoaderBatches, step: int, slot: int) -> tuple[Any, set[int]]:
-    """Return the micro-batch with the next random number, and the PIDs of the processes that fetched it."""
+    """Return the micro-batch with the next random number, and the PIDs of the processes that
+    fetched it.
+    """
     rows, noise, pids = batches.fetch(step, slot)
     return [rows.tolist(), noise.tolist(), torch.rand(1).tolist()], set(pids.tolist())
 
 
 @pytest.mark.parametrize("start_method", START_METHODS)
 def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> None:
-    alone, ahead = make_batches(0), make_batches(2, prefetch_factor=3, multiprocessing_context=start_method)
+    alone, ahead = (
+        make_batches(0),
+        make_batches(2, prefetch_factor=3, multiprocessing_context=start_method),
+    )
     try:
         pids: set[int] = set()
         ahead.owned = lambda _step: [0, 1]
@@ -50,7 +55,9 @@ def test_every_epoch_uses_num_workers_processes() -> None:
     try:
         for step in (0, 4):
             got = [fetched(ahead, step, slot) for slot in range(4)]
-            assert [batch for batch, _ in got] == [fetched(alone, step, slot)[0] for slot in range(4)]
+            assert [batch for batch, _ in got] == [
+                fetched(alone, step, slot)[0] for slot in range(4)
+            ]
             assert len({pid for _, pids in got for pid in pids}) == 2
     finally:
         ahead.close()

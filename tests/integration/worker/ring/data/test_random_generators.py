@@ -1,4 +1,6 @@
-"""Tests for per-slot seeding of a dataset's own random generators, and for content digests of samples."""
+"""Tests for per-slot seeding of a dataset's own random generators, and for content digests of
+samples.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,13 @@ from reknit.worker.state.tensors import content_digest
 
 
 class Noisy:
-    """A dataset that adds noise from its own generator, which is created on first access if `lazy` is set."""
+    """A dataset that adds noise from its own generator, which is created on first access if `lazy`
+    is set.
+    """
 
-    def __init__(self, make: Callable[[], Any], draw: Callable[[Any], float], *, lazy: bool = False) -> None:
+    def __init__(
+        self, make: Callable[[], Any], draw: Callable[[Any], float], *, lazy: bool = False
+    ) -> None:
         self.make, self.draw = make, draw
         self.inner = SimpleNamespace(own=None if lazy else make())
         self.fetched = 0
@@ -76,7 +82,10 @@ def test_generators_in_closures_and_partials_are_found() -> None:
         return items, rng, own
 
     bound = random.Random(0)
-    assert random_generators.find({"collate": functools.partial(collate, rng=bound)}) == [bound, own]
+    assert random_generators.find({"collate": functools.partial(collate, rng=bound)}) == [
+        bound,
+        own,
+    ]
 
 
 def test_fingerprint_detects_swapped_samples_within_time_budget() -> None:
@@ -84,8 +93,12 @@ def test_fingerprint_detects_swapped_samples_within_time_budget() -> None:
     swapped = [*rows]
     swapped[17], swapped[203] = rows[203], rows[17]
     nothing: Callable[[int], None] = lambda _seed: None  # noqa: E731
-    one, other = (dataset_fingerprint.compute(data, 300, nothing, seconds=60.0) for data in (rows, swapped))
-    assert find_differences(one, dataset_fingerprint.compute(rows, 300, nothing, seconds=60.0)) is None
+    one, other = (
+        dataset_fingerprint.compute(data, 300, nothing, seconds=60.0) for data in (rows, swapped)
+    )
+    assert (
+        find_differences(one, dataset_fingerprint.compute(rows, 300, nothing, seconds=60.0)) is None
+    )
     assert find_differences(one, other) == (17, 203)
     few = dataset_fingerprint.compute(rows, 300, nothing, seconds=0.0)
     assert len(few.samples) == 1, "at least one sample must be digested"
@@ -106,7 +119,10 @@ def test_fingerprint_tolerates_sample_that_raises() -> None:
             return torch.tensor(sample)
 
     make = KINDS["random.Random"]
-    one, other = (dataset_fingerprint.compute(Broken(*make), 24, lambda _seed: None, seconds=60.0) for _ in range(2))
+    one, other = (
+        dataset_fingerprint.compute(Broken(*make), 24, lambda _seed: None, seconds=60.0)
+        for _ in range(2)
+    )
     assert one.sums
     assert find_differences(one, other) is None
 
@@ -135,7 +151,9 @@ print([content_digest.digest(v) for v in values])
 def test_digests_do_not_depend_on_the_process() -> None:
     def digests(seed: str) -> list[int]:
         env = {"PYTHONHASHSEED": seed, "OMP_NUM_THREADS": "1"}
-        out = subprocess.run([sys.executable, "-c", VALUES], env=env, capture_output=True, text=True, check=True)
+        out = subprocess.run(
+            [sys.executable, "-c", VALUES], env=env, capture_output=True, text=True, check=True
+        )
         return list(map(int, out.stdout.strip()[1:-1].split(",")))
 
     first = digests("1")
@@ -146,10 +164,24 @@ def test_digests_do_not_depend_on_the_process() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int64, torch.uint8, torch.bfloat16])
 def test_plain_tensor_has_the_same_digest_as_a_subclass(dtype: torch.dtype) -> None:
-    """Only plain tensors are hashed through NumPy. Checkpoints store digests, so both methods must agree."""
+    """Only plain tensors are hashed through NumPy.
+
+    Checkpoints store digests, so both methods must agree.
+    """
     matrix = torch.arange(6).reshape(2, 3).to(dtype)
-    for tensor in (matrix, matrix.T, matrix[1, 1], matrix[:0], matrix[:, 1], matrix[0].expand(2, 3)):
-        assert content_digest.digest(tensor) == content_digest.digest(torch.nn.Parameter(tensor, False)) != 0
+    for tensor in (
+        matrix,
+        matrix.T,
+        matrix[1, 1],
+        matrix[:0],
+        matrix[:, 1],
+        matrix[0].expand(2, 3),
+    ):
+        assert (
+            content_digest.digest(tensor)
+            == content_digest.digest(torch.nn.Parameter(tensor, False))
+            != 0
+        )
 
 
 def test_opaque_values_have_no_digest() -> None:
@@ -173,11 +205,17 @@ class SavesItsGenerator:
         pass
 
 
-def test_tracked_generators_do_not_depend_on_earlier_draws(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tracked_generators_do_not_depend_on_earlier_draws(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """A generator that is part of a tracked object's state is not reseeded."""
 
     def draws(skipped: int) -> tuple[list[float], float]:
-        rng, model, stateful = np.random.default_rng(0), torch.nn.Sequential(torch.nn.Linear(1, 1)), SavesItsGenerator()
+        rng, model, stateful = (
+            np.random.default_rng(0),
+            torch.nn.Sequential(torch.nn.Linear(1, 1)),
+            SavesItsGenerator(),
+        )
         model[0].noise = random.Random(0)
         for _ in range(skipped):
             rng.random(), model[0].noise.random()

@@ -12,12 +12,21 @@ from reknit.worker.ring.data.prefetch import ProcessInit
 
 def batch_of(_items: object) -> list[torch.Tensor]:
     tokens = torch.arange(12).reshape(3, 4)
-    return [tokens, tokens[:, 1:].T, tokens.bfloat16(), tokens > 3, torch.empty(0), torch.ones(1 << 16)]
+    return [
+        tokens,
+        tokens[:, 1:].T,
+        tokens.bfloat16(),
+        tokens > 3,
+        torch.empty(0),
+        torch.ones(1 << 16),
+    ]
 
 
 def test_values_strides_and_views_are_preserved() -> None:
     init = ProcessInit(os.getpid(), DataLoader([0], num_workers=1), None)
-    [got] = DataLoader([0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork")
+    [got] = DataLoader(
+        [0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork"
+    )
     torch.testing.assert_close(got, batch_of(None), rtol=0, atol=0, check_stride=True)
     assert (got[0].is_shared(), got[-1].is_shared()) == (False, True)
     got[0].zero_()

@@ -1,4 +1,7 @@
-"""A stream of unknown length in a ring whose workers die and join. The reference is a single worker."""
+"""A stream of unknown length in a ring whose workers die and join.
+
+The reference is a single worker.
+"""
 
 from __future__ import annotations
 

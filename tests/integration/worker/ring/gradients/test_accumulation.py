@@ -1,4 +1,6 @@
-"""Tests for gradient accumulation over several rounds: averaging, learning rate scaling and determinism."""
+"""Tests for gradient accumulation over several rounds: averaging, learning rate scaling and
+determinism.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class Stream(IterableDataset):  # type: ignore[type-arg]
 
 
 def gradients(data: Any = DATA, **options: Any) -> list[tuple[Any, ...]]:
-    """Return the index, rounds, batch size, loss, metrics and gradient of each step, without updating the model."""
+    """Return the index, rounds, batch size, loss, metrics and gradient of each step, without
+    updating the model.
+    """
     torch.manual_seed(0)
     model, found = nn.Linear(5, 1), []
     state = reknit.State(model=model)
@@ -51,7 +55,10 @@ def gradients(data: Any = DATA, **options: Any) -> list[tuple[Any, ...]]:
 
 
 def test_accumulated_rounds_match_larger_batch() -> None:
-    """44 samples at 6 per round give 8 rounds. With 3 rounds per step, the epoch's last step has only two."""
+    """44 samples at 6 per round give 8 rounds.
+
+    With 3 rounds per step, the epoch's last step has only two.
+    """
     small, large = gradients(slots=2, accumulate=3), gradients(slots=6)
     assert [one[:4] for one in small] == [(2, 3, 18, False), (5, 3, 18, False), (7, 2, 8, True)]
     for ours, theirs in zip(small, large, strict=True):
@@ -75,7 +82,12 @@ def test_single_round_step_is_identical_with_and_without_schedule() -> None:
 
 
 def test_accumulation_restarts_at_each_epoch() -> None:
-    assert [one[:2] for one in gradients(slots=2, accumulate=5, epochs=2)] == [(4, 5), (7, 3), (12, 5), (15, 3)]
+    assert [one[:2] for one in gradients(slots=2, accumulate=5, epochs=2)] == [
+        (4, 5),
+        (7, 3),
+        (12, 5),
+        (15, 3),
+    ]
 
 
 def test_nonfinite_samples_are_reported_by_slot_within_whole_step() -> None:
@@ -188,8 +200,12 @@ def test_unknown_lr_rule_is_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endpoint, tmp_path: Path) -> None:
-    """Two workers die in the middle of accumulated steps, and one worker syncs in the middle of one."""
+def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """Two workers die in the middle of accumulated steps, and one worker syncs in the middle of
+    one.
+    """
     expected = alone(SCRIPT, tmp_path)
     sizes = [rounds for rounds, _, _ in expected.values()]
     assert {1, 2, 4} <= set(sizes), "the batch size must grow"
@@ -222,13 +238,17 @@ def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(endpoint: Endp
 @pytest.mark.slow
 def test_checkpoint_is_not_taken_mid_accumulation(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path, accumulate={"0": 5}, epochs=1)
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, accumulate={"0": 5}, epochs=1, checkpoints=True) as group:
+    with WorkerGroup(
+        endpoint, tmp_path, SCRIPT, accumulate={"0": 5}, epochs=1, checkpoints=True
+    ) as group:
         group.start("w0", "w1", hold={"w0": (1, 0)})
         group.world("w0", "w1")
         group.held("w0")
         group.publish(CheckpointRequested(at_step=1))
         group.go("w0")
         assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
-        written = {e.step for e in group.of(CheckpointCommitted) if not is_final_checkpoint(e.checkpoint)}
+        written = {
+            e.step for e in group.of(CheckpointCommitted) if not is_final_checkpoint(e.checkpoint)
+        }
     assert len(written) == 1
     assert written <= {5, 10, 15}

@@ -1,4 +1,6 @@
-"""Tests that a checkpoint stays consistent when the script modifies weights while they are being copied."""
+"""Tests that a checkpoint stays consistent when the script modifies weights while they are being
+copied.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,21 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 
 
 @pytest.mark.slow
-def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endpoint, tmp_path: Path) -> None:
-    with WorkerGroup(endpoint, tmp_path, f"{fade.__module__}:{fade.__name__}", checkpoints=True) as group:
+def test_checkpoint_is_consistent_when_weights_change_during_copy(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    with WorkerGroup(
+        endpoint, tmp_path, f"{fade.__module__}:{fade.__name__}", checkpoints=True
+    ) as group:
         group.start("w0")
         group.world("w0")
 
         def ended() -> list[int]:
-            return [event.step for kind in (CheckpointCommitted, CheckpointFailed) for event in group.of(kind)]
+            return [
+                event.step
+                for kind in (CheckpointCommitted, CheckpointFailed)
+                for event in group.of(kind)
+            ]
 
         for count in range(3):
             group.publish(CheckpointRequested(at_step=max(ended(), default=0) + 1))
@@ -43,5 +53,8 @@ def test_checkpoint_is_consistent_when_weights_change_during_copy(endpoint: Endp
             values = load_file(file)["flat"].view(torch.float32).unique().tolist()
             found.setdefault(file.parent.name, set()).update(values)
     torn = {name: values for name, values in found.items() if len(values - {0.0}) > 1}
-    assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (torn, failed)
+    assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (
+        torn,
+        failed,
+    )
     assert len(failed) <= 1, "after the first conflict, the script must wait for the copy"

@@ -42,11 +42,15 @@ class Worker:
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.tracked = Tracked(model=self.model, optimizer=self.optimizer)
         worker_context = context("w", memory=memory.shared_paths())
-        self.snapshots = BackgroundSnapshots(worker_context, self.tracked, lambda: LEDGER, lambda: b"script")
+        self.snapshots = BackgroundSnapshots(
+            worker_context, self.tracked, lambda: LEDGER, lambda: b"script"
+        )
 
     def train(self, step: int, *, commits: bool = True) -> None:
         """Run one training step, starting a snapshot first if one is due."""
-        self.snapshots.begin(step, Committed(step - 1, 1, (), StepDecision(owners=()), 70 + step, 0))
+        self.snapshots.begin(
+            step, Committed(step - 1, 1, (), StepDecision(owners=()), 70 + step, 0)
+        )
         self.model(torch.randn(4, 50)).square().sum().backward()
         self.snapshots.wait()
         if commits:
@@ -140,9 +144,18 @@ def test_snapshots_with_nan_are_skipped(memory: SnapshotStore) -> None:
 def save_from(memory: SnapshotStore, directory: Path) -> list[int]:
     """Run the saver of node `n`, and return the steps of all checkpoints."""
     agent = AgentContext(
-        endpoint=Endpoint(url=""), job="job", run="run", node="n", nproc=1, script="", checkpoint_dir=str(directory)
+        endpoint=Endpoint(url=""),
+        job="job",
+        run="run",
+        node="n",
+        nproc=1,
+        script="",
+        checkpoint_dir=str(directory),
     )
-    saver.save(RingSave(agent, memory.shared_paths(), TERMS, 1, None, 0, "", after_failure=False), lambda _event: None)
+    saver.save(
+        RingSave(agent, memory.shared_paths(), TERMS, 1, None, 0, "", after_failure=False),
+        lambda _event: None,
+    )
     return [item.manifest.step for item in list_manifests(directory, "job")]
 
 
@@ -161,7 +174,9 @@ def test_previous_snapshot_replaces_a_damaged_one(memory: SnapshotStore, tmp_pat
     assert serialization.digest(other.tracked) == one.digests[previous.step]
 
 
-def test_saver_does_not_wait_for_its_own_claim_and_saves_once(memory: SnapshotStore, tmp_path: Path) -> None:
+def test_saver_does_not_wait_for_its_own_claim_and_saves_once(
+    memory: SnapshotStore, tmp_path: Path
+) -> None:
     one = Worker(memory, 1)
     one.train_until_copied()
     one.die()
@@ -175,7 +190,8 @@ def test_saver_does_not_wait_for_its_own_claim_and_saves_once(memory: SnapshotSt
 def test_snapshots_are_disabled_when_state_outgrows_the_budget(
     memory: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background_snapshots, "memory_budget", lambda *_: 4 * 20_000)  # Only the weights fit.
+    # Only the weights fit.
+    monkeypatch.setattr(background_snapshots, "memory_budget", lambda *_: 4 * 20_000)
     worker, steps = Worker(memory, 1), itertools.count(1)
 
     def is_disabled() -> bool:
@@ -188,7 +204,16 @@ def test_snapshots_are_disabled_when_state_outgrows_the_budget(
 
 def test_budget_reserves_a_copy_for_each_worker_of_this_node() -> None:
     agent = AgentContext(
-        endpoint=Endpoint(url=""), job="job", run="run", node="n", nproc=8, nproc_per_node=1, script=""
+        endpoint=Endpoint(url=""),
+        job="job",
+        run="run",
+        node="n",
+        nproc=8,
+        nproc_per_node=1,
+        script="",
     )
     spec = worker_spec(agent, Fork("n-0", 0, 0, 0), 1, threads=1)
-    assert background_snapshots.host_copies(msgspec.json.decode(spec.context, type=WorkerContext)) == 3 + 8
+    assert (
+        background_snapshots.host_copies(msgspec.json.decode(spec.context, type=WorkerContext))
+        == 3 + 8
+    )

@@ -25,7 +25,9 @@ def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
         broker.stop()
 
 
-def test_micro_batch_is_skipped_only_if_all_workers_raise(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_micro_batch_is_skipped_only_if_all_workers_raise(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     expected = alone(SCRIPT, tmp_path)
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0", "w1", "w2")
@@ -39,8 +41,12 @@ def test_micro_batch_is_skipped_only_if_all_workers_raise(endpoint: Endpoint, tm
         assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
 
 
-def test_micro_batch_that_is_skipped_without_an_exception_runs_once(endpoint: Endpoint, tmp_path: Path) -> None:
-    with WorkerGroup(endpoint, tmp_path, f"{count_skipped.__module__}:{count_skipped.__name__}") as group:
+def test_micro_batch_that_is_skipped_without_an_exception_runs_once(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    with WorkerGroup(
+        endpoint, tmp_path, f"{count_skipped.__module__}:{count_skipped.__name__}"
+    ) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
         assert group.finish("w0", "w1") == {"w0": 2, "w1": 2}

@@ -46,7 +46,9 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", [*CASES, *MORE_CASES])
 @pytest.mark.slow
-def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: Endpoint, tmp_path: Path) -> None:
+def test_result_matches_single_worker_after_death_and_join(
+    case: str, endpoint: Endpoint, tmp_path: Path
+) -> None:
     expected = alone(SCRIPT, tmp_path, case=case)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as group:
         group.verifies = case in {"settings", "counter", "teacher", "masked"}
@@ -72,7 +74,9 @@ def test_result_matches_single_worker_after_death_and_join(case: str, endpoint: 
 def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """The script adds the group before the inner loop, so the joining worker's optimizer already has it."""
+    """The script adds the group before the inner loop, so the joining worker's optimizer already
+    has it.
+    """
     expected = alone(SCRIPT, tmp_path, case="unfrozen too early")
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen too early", pace=0.005) as group:
         group.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
@@ -110,7 +114,10 @@ def test_unfreezing_matches_zero_learning_rate() -> None:
         body, head = nn.Linear(8, 16), nn.Linear(16, 2)
         model = nn.Sequential(body, nn.Tanh(), head)
         body.requires_grad_(not frozen)
-        groups = [{"params": body.parameters(), "lr": 0.0 if not frozen else 0.1}, {"params": head.parameters()}]
+        groups = [
+            {"params": body.parameters(), "lr": 0.0 if not frozen else 0.1},
+            {"params": head.parameters()},
+        ]
         optimizer = torch.optim.SGD(groups, lr=0.1)
         state = reknit.State(model=model, optimizer=optimizer)
         with reknit.join(state) as ring:
@@ -218,7 +225,9 @@ def test_custom_buffer_is_updated_when_declared_or_with_one_slot(slots: int, dec
 
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("wrap", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
-def test_buffers_of_torch_layers_need_no_declaration(wrap: Callable[[nn.Module], nn.Module]) -> None:
+def test_buffers_of_torch_layers_need_no_declaration(
+    wrap: Callable[[nn.Module], nn.Module],
+) -> None:
     layer = wrap(nn.Linear(8, 8))
     before = next(layer.buffers()).clone()
     train_first_layer(layer)
@@ -233,7 +242,9 @@ def per_channel_layer(*, fused: bool) -> nn.Module:
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("fused", [False, True])
 def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused: bool) -> None:
-    with pytest.raises(UsageError, match=r"model\.0\.weight_fake_quant\.scale changes its shape") as caught:
+    with pytest.raises(
+        UsageError, match=r"model\.0\.weight_fake_quant\.scale changes its shape"
+    ) as caught:
         train_first_layer(per_channel_layer(fused=fused))
     assert "forward pass before ring.steps" in caught.value.hint
 
@@ -259,7 +270,9 @@ def test_merge_rejects_unknown_buffer_and_method() -> None:
 
 
 @pytest.mark.usefixtures("one_thread")
-@pytest.mark.parametrize(("momentum", "again", "warning"), [(0.0, False, ""), (0.9, False, ""), (0.0, True, "SGD")])
+@pytest.mark.parametrize(
+    ("momentum", "again", "warning"), [(0.0, False, ""), (0.9, False, ""), (0.0, True, "SGD")]
+)
 def test_optimizer_created_mid_run_triggers_warning(
     momentum: float, again: bool, warning: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -295,5 +308,7 @@ def test_untracked_loss_with_parameters_is_rejected() -> None:
                 optimizer.step()
                 kept.optimizer.step()
 
-    with pytest.raises(UsageError, match=r"^parameter 0 of the SGD is trained but belongs to no tracked"):
+    with pytest.raises(
+        UsageError, match=r"^parameter 0 of the SGD is trained but belongs to no tracked"
+    ):
         run()

@@ -1,4 +1,6 @@
-"""Tests that `ring.evaluate` gives all workers the same result, regardless of work distribution and failures."""
+"""Tests that `ring.evaluate` gives all workers the same result, regardless of work distribution and
+failures.
+"""
 
 from __future__ import annotations
 
@@ -90,13 +92,18 @@ def test_evaluate_accepts_data_loader() -> None:
         for step in ready(ring):
             for _ in step:
                 step.skip()
-            found = [ring.evaluate(one, lambda batch: {"x": batch[0].mean()}) for one in (DataLoader(DATA, 7), half)]
+            found = [
+                ring.evaluate(one, lambda batch: {"x": batch[0].mean()})
+                for one in (DataLoader(DATA, 7), half)
+            ]
     assert [one["x"] for one in found] == [pytest.approx((SAMPLES - 1) / 2), pytest.approx(4.5)]
 
 
 def test_partial_metric_is_averaged_over_micro_batches_that_report_it() -> None:
     def measure(batch: Any) -> dict[str, float]:
-        return {"all": 1.0} | ({"some": float(len(batch[0]))} if float(batch[0][0]) < 2 * MICRO else {})
+        return {"all": 1.0} | (
+            {"some": float(len(batch[0]))} if float(batch[0][0]) < 2 * MICRO else {}
+        )
 
     with reknit.join(reknit.State()) as ring:
         next(ready(ring))
@@ -115,11 +122,17 @@ class Noisy(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.calls = self.calls + 1
-        return nn.functional.dropout(self.norm(x) * self.weight, 0.5) + float(np.random.rand()) + random.random()
+        return (
+            nn.functional.dropout(self.norm(x) * self.weight, 0.5)
+            + float(np.random.rand())
+            + random.random()
+        )
 
 
 def test_evaluation_has_no_side_effects() -> None:
-    """Buffers (even reassigned ones), RNG states and gradients are unchanged, and no graph is built."""
+    """Buffers (even reassigned ones), RNG states and gradients are unchanged, and no graph is
+    built.
+    """
     model = Noisy()
     with reknit.join(reknit.State()) as ring:
         for step in ready(ring, model):
@@ -140,7 +153,9 @@ def test_evaluation_has_no_side_effects() -> None:
             assert seen == [False] * BATCHES
             assert all(torch.equal(kept[n], b) for n, b in model.named_buffers())
             assert objects == {n: id(b) for n, b in model.named_buffers()}
-            assert all(torch.equal(a, p.grad) for a, p in zip(grads, model.parameters(), strict=False))
+            assert all(
+                torch.equal(a, p.grad) for a, p in zip(grads, model.parameters(), strict=False)
+            )
             assert torch.equal(states[0], torch.get_rng_state())
             assert str(states[1]) == str(np.random.get_state())
             assert states[2] == random.getstate()
@@ -160,7 +175,9 @@ def test_evaluate_rejects_invalid_calls() -> None:
         assert ring.evaluate(DATA, measure, micro_batch=2) == {"one": 1.0}
         for _ in step:
             step.skip()
-            with pytest.raises(UsageError, match="inside the loop over the micro-batches of step 0"):
+            with pytest.raises(
+                UsageError, match="inside the loop over the micro-batches of step 0"
+            ):
                 ring.evaluate(DATA, measure, micro_batch=2)
         with pytest.raises(UsageError, match="micro_batch must be at least 1"):
             ring.evaluate(DATA, measure, micro_batch=0)
@@ -194,7 +211,9 @@ def test_result_is_identical_for_any_number_of_workers(
         finished = group.of(EvaluationFinished)
         assert set(measured(group)) == set(range(BATCHES))
     assert all(result == reference for result in results.values())
-    assert len(finished) == len({t.evaluation for t in finished}), "each evaluation must be published once"
+    assert len(finished) == len({t.evaluation for t in finished}), (
+        "each evaluation must be published once"
+    )
     assert not group.of(EvaluationDiffers)
 
 
@@ -212,15 +231,23 @@ def test_result_is_identical_when_worker_is_killed_mid_evaluation(
     assert all(result == reference for result in results.values())
 
 
-def test_evaluation_does_not_wait_for_hanging_worker(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    """The other workers evaluate the hanging worker's micro-batches, and only wait for it in the next step."""
+def test_evaluation_does_not_wait_for_hanging_worker(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """The other workers evaluate the hanging worker's micro-batches, and only wait for it in the
+    next step.
+    """
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0", "w1")
         group.want("w1", point="middle")
         group.world("w0", "w1")
         group.held("w1", point="middle")
-        group.until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4))
-        group.until(lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3))
+        group.until(
+            lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4)
+        )
+        group.until(
+            lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3)
+        )
         group.go("w1", point="middle")
         results = group.finish("w0", "w1")
     assert all(result == reference for result in results.values())
@@ -262,7 +289,9 @@ def test_first_evaluation_can_start_during_broker_outage(reference: Any, tmp_pat
         broker.stop()
 
 
-def test_joining_worker_reuses_published_results(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_reuses_published_results(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
+) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0")
         group.want("w0", point="after middle")
@@ -320,13 +349,18 @@ def test_evaluation_works_after_early_stop(endpoint: Endpoint, tmp_path: Path) -
     assert all(result == expected for result in results.values())
 
 
-def test_differing_duplicate_result_is_reported_and_ignored(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_differing_duplicate_result_is_reported_and_ignored(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT, lies="w1") as group:
         group.start("w0", "w1")
-        group.want("w1", point="middle")  # Make w0 evaluate a micro-batch first, before w1 evaluates it incorrectly.
+        # Make w0 evaluate a micro-batch first, before w1 evaluates it incorrectly.
+        group.want("w1", point="middle")
         group.world("w0", "w1")
         group.held("w1", point="middle")
-        group.until(lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4))
+        group.until(
+            lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4)
+        )
         group.go("w1", point="middle")
         group.until(lambda: group.of(EvaluationDiffers))
         reported = group.of(EvaluationDiffers)[0]
@@ -335,8 +369,12 @@ def test_differing_duplicate_result_is_reported_and_ignored(endpoint: Endpoint, 
     assert reported.evaluation.startswith("after/4/middle/0/")
 
 
-def test_results_of_abandoned_lineage_are_not_reused(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
-    """All workers die and the run restarts from step 0, so the same evaluations are computed again."""
+def test_results_of_abandoned_lineage_are_not_reused(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """All workers die and the run restarts from step 0, so the same evaluations are computed
+    again.
+    """
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0")
         group.want("w0", point="after middle")
@@ -356,7 +394,9 @@ def test_results_of_abandoned_lineage_are_not_reused(reference: Any, endpoint: E
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference: Any, tmp_path: Path) -> None:
+def test_evaluation_survives_random_kills_joins_and_outages(
+    seed: int, reference: Any, tmp_path: Path
+) -> None:
     """Inject random faults during evaluations. The seed fixes the faults but not their timing."""
     rng = random.Random(seed)
     broker = Broker(tmp_path / "store")
@@ -368,7 +408,11 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
             group.world(*here)
             for number in range(3):
                 parts = len(group.of(EvaluationPart)) + rng.randrange(8)
-                group.until(lambda parts=parts: len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished))
+                group.until(
+                    lambda parts=parts: (
+                        len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished)
+                    )
+                )
                 event = rng.choice(["kill", "join", "outage"])
                 if group.of(WorkerFinished):
                     break
@@ -380,7 +424,11 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
                     group.start(f"j{number}")
                     if not group.of(WorkerFinished):
                         group.world(*here, f"j{number}")
-                        group.until(lambda n=f"j{number}": has_caught_up(group, n) or group.of(WorkerFinished))
+                        group.until(
+                            lambda n=f"j{number}": (
+                                has_caught_up(group, n) or group.of(WorkerFinished)
+                            )
+                        )
                         if has_caught_up(group, f"j{number}"):
                             here.append(f"j{number}")
                 elif event == "outage":
@@ -391,4 +439,6 @@ def test_evaluation_survives_random_kills_joins_and_outages(seed: int, reference
         broker.stop()
     for result in results.values():
         assert result == {key: reference[key] for key in result}
-    assert any(result == reference for result in results.values()) or all(name.startswith("j") for name in here)
+    assert any(result == reference for result in results.values()) or all(
+        name.startswith("j") for name in here
+    )

@@ -56,7 +56,9 @@ def test_lbfgs_result_is_identical_after_worker_death(endpoint: Endpoint, tmp_pa
 
 
 def test_second_pass_uses_current_weights() -> None:
-    """As in sharpness-aware minimization: perturb the weights, compute the gradient, restore them, and step."""
+    """As in sharpness-aware minimization: perturb the weights, compute the gradient, restore them,
+    and step.
+    """
 
     def sharp(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in step:
@@ -70,7 +72,9 @@ def test_second_pass_uses_current_weights() -> None:
             backward(step, model, batch)
         loss = F.cross_entropy(model(X), Y)
         assert step.loss == pytest.approx(loss.item())
-        for p, g in zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True):
+        for p, g in zip(
+            model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True
+        ):
             torch.testing.assert_close(p.grad, g)
         with torch.no_grad():
             for p, u in zip(model.parameters(), up, strict=True):

@@ -65,7 +65,9 @@ def add_third_worker(group: WorkerGroup, *ring: str) -> None:
 @pytest.mark.slow
 def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_path: Path) -> None:
     leaves = {"w0": JOINED, "w1": JOINED}
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200) as group:
+    with WorkerGroup(
+        endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=200
+    ) as group:
         add_third_worker(group, "w0", "w1", "w2")
         results = group.finish("w0", "w1", "w2")
         baseline = results["w0"][1]
@@ -75,9 +77,13 @@ def test_joining_worker_stops_when_other_workers_break(endpoint: Endpoint, tmp_p
 
 
 @pytest.mark.slow
-def test_joining_worker_that_breaks_alone_does_not_stop_others(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_that_breaks_alone_does_not_stop_others(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     leaves = {"w2": JOINED}
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60) as group:
+    with WorkerGroup(
+        endpoint, tmp_path, SCRIPT, joins=False, leaves=leaves, pause=0.005, epochs=60
+    ) as group:
         # Place w2 between two workers that continue, so that it has to forward their data.
         add_third_worker(group, "w0", "w2", "w1")
         group.until(lambda: any(e.worker == "w2" and e.idle for e in group.of(WorkerLeaving)))

@@ -38,7 +38,13 @@ def test_metrics_are_sample_weighted_means_over_global_batch() -> None:
         for step in ring.steps(data, micro_batch=2, slots=4):
             for (x,) in step:
                 step.skip()
-                step.log(mean=x.mean(), count=len(x), single=np.float32(0.1), flag=True, one=torch.ones(1))
+                step.log(
+                    mean=x.mean(),
+                    count=len(x),
+                    single=np.float32(0.1),
+                    flag=True,
+                    one=torch.ones(1),
+                )
             assert step.metrics["single"] == pytest.approx(np.float64(np.float32(0.1)), rel=1e-15)
             assert step.metrics["flag"] == step.metrics["one"] == 1.0
             seen.append(step.metrics["mean"])
@@ -66,7 +72,9 @@ def test_metrics_are_kept_in_fp64_and_may_be_nan() -> None:
             assert step.metrics["tiny"] == 1.0 + 2.0**-50
             assert math.isnan(step.metrics["nan"])
             assert step.metrics["inf"] == math.inf
-            assert step.nonfinite == (), "nonfinite metrics must not be reported as nonfinite gradients"
+            assert step.nonfinite == (), (
+                "nonfinite metrics must not be reported as nonfinite gradients"
+            )
 
 
 @pytest.mark.parametrize(
@@ -92,8 +100,13 @@ def test_log_and_backward_are_rejected_outside_micro_batch_loop() -> None:
     with reknit.join(reknit.State()) as ring:
         run = steps(ring)
         step = next(run)
-        for call in (lambda: step.log(a=1.0), lambda: step.backward(torch.ones((), requires_grad=True))):
-            with pytest.raises(UsageError, match="outside the loop over the micro-batches of step 0"):
+        for call in (
+            lambda: step.log(a=1.0),
+            lambda: step.backward(torch.ones((), requires_grad=True)),
+        ):
+            with pytest.raises(
+                UsageError, match="outside the loop over the micro-batches of step 0"
+            ):
                 call()
         for _ in step:
             step.skip()
@@ -127,7 +140,9 @@ def test_parameter_update_inside_micro_batch_loop_is_rejected() -> None:
 
 def expected_bad() -> dict[str, list[list[Any]]]:
     schedule = SampleSchedule(60, 4, 6, 2, SEED)
-    bad = set(schedule.slot_samples(1, 2)[:2].tolist()) | {int(schedule.slot_samples(4, s)[0]) for s in range(6)}
+    bad = set(schedule.slot_samples(1, 2)[:2].tolist()) | {
+        int(schedule.slot_samples(4, s)[0]) for s in range(6)
+    }
     found: dict[str, list[list[Any]]] = {}
     for step in range(schedule.steps):
         for slot in range(6):
@@ -141,7 +156,9 @@ def test_nonfinite_samples_are_reported_for_single_worker(tmp_path: Path) -> Non
     assert alone("support.cases:train", tmp_path, case="bad")["nonfinite"] == expected_bad()
 
 
-def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     with WorkerGroup(endpoint, tmp_path, "support.cases:train", case="bad") as group:
         group.start("w0", "w1", "w2")
         group.world("w0", "w1", "w2", w2="spare")
@@ -159,10 +176,15 @@ def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(endpoint
     ("where", "value"), [("grad", math.inf), ("grad", math.nan), ("loss", math.nan), ("sum", 3e38)]
 )
 def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value: float) -> None:
-    """A nonfinite gradient or loss is attributed to a slot, but an overflowing sum of finite slots is not."""
+    """A nonfinite gradient or loss is attributed to a slot, but an overflowing sum of finite slots
+    is not.
+    """
     model = nn.Linear(1, 1)
     named = {}
-    ids = {step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist()) for step in (0, 1)}
+    ids = {
+        step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist())
+        for step in (0, 1)
+    }
     state = reknit.State(model=model)
     with reknit.join(state) as ring:
         for step in ring.steps(DATA, micro_batch=2, slots=3):

@@ -69,7 +69,9 @@ def test_mismatch_only_marks_the_run_when_gradients_are_inexact(
 
 
 @pytest.mark.parametrize("options", [{"deterministic": True}, {"device": "cpu"}])
-def test_mismatch_evicts_the_worker_when_kernels_are_deterministic(start: Start, options: dict[str, Any]) -> None:
+def test_mismatch_evicts_the_worker_when_kernels_are_deterministic(
+    start: Start, options: dict[str, Any]
+) -> None:
     group = start(3, noise="per process", **options)
     event = first_event(group, WorkerDiverged)
     assert (event.worker, event.what) == ("w1", "gradient")

@@ -32,11 +32,18 @@ def test_contract_records_the_instruction_set() -> None:
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}
     done = subprocess.run(
-        [sys.executable, "-c", code], env=env, check=True, capture_output=True, text=True, timeout=300
+        [sys.executable, "-c", code],
+        env=env,
+        check=True,
+        capture_output=True,
+        text=True,
+        timeout=300,
     )
     theirs = json.loads(done.stdout)
     mine = numeric_contract()
-    assert mine["cpu_capability"] != "DEFAULT", "this CPU has no optional instruction set to disable"
+    assert mine["cpu_capability"] != "DEFAULT", (
+        "this CPU has no optional instruction set to disable"
+    )
     different = {name for name in mine.keys() | theirs.keys() if mine.get(name) != theirs.get(name)}
     assert different == {"cpu_capability", "env.ATEN_CPU_CAPABILITY", "env.ONEDNN_MAX_CPU_ISA"}
 
@@ -74,7 +81,8 @@ def test_contract_records_settings_that_affect_results(monkeypatch: pytest.Monke
     assert changed() == {"memory_format"}
     model.to(memory_format=torch.contiguous_format)
     assert changed() == set()
-    torch.set_float32_matmul_precision("medium")  # Test this last, because PyTorch does not fully undo the setting.
+    # Test this last, because PyTorch does not fully undo the setting.
+    torch.set_float32_matmul_precision("medium")
     try:
         assert "matmul_precision" in changed()
     finally:

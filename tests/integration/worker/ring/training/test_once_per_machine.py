@@ -19,12 +19,18 @@ from support.worker_group import server
 
 @pytest.fixture
 def run_id() -> str:
-    """Return a unique run ID. The completion markers outlive a test, and pytest can reuse its temporary paths."""
+    """Return a unique run ID.
+
+    The completion markers outlive a test, and pytest can reuse its temporary paths.
+    """
     return uuid.uuid4().hex
 
 
 def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path, run_id: str) -> None:
-    workers = [server().Process(target=prepare, args=(str(tmp_path), run_id), daemon=True) for _ in range(4)]
+    workers = [
+        server().Process(target=prepare, args=(str(tmp_path), run_id), daemon=True)
+        for _ in range(4)
+    ]
     for worker in workers:
         worker.start()
     for worker in workers:

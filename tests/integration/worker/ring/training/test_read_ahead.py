@@ -1,4 +1,6 @@
-"""Tests that reading micro-batches ahead is rejected, and that `step.skip` leaves out a micro-batch."""
+"""Tests that reading micro-batches ahead is rejected, and that `step.skip` leaves out a
+micro-batch.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 @pytest.mark.parametrize("plain_backward", [True, False])
 @pytest.mark.parametrize("slots", [1, 4])
 @pytest.mark.parametrize("reader", list(read_ahead.READERS))
-def test_reading_ahead_is_rejected(reader: str, slots: int, plain_backward: bool, tmp_path: Path) -> None:
+def test_reading_ahead_is_rejected(
+    reader: str, slots: int, plain_backward: bool, tmp_path: Path
+) -> None:
     with pytest.raises(UsageError, match=f"{TOO_EARLY} 0") as error:
         alone(SCRIPT, tmp_path, reader=reader, slots=slots, plain_backward=plain_backward)
     assert "call step.skip()" in str(error.value)
@@ -52,8 +56,12 @@ def test_reading_ahead_is_rejected(reader: str, slots: int, plain_backward: bool
 def test_reading_ahead_is_rejected_when_each_worker_has_one_slot(
     reader: str, plain_backward: bool, endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """A second attempt at the slot must not hide the mistake by supplying the micro-batch that is read ahead."""
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, reader=reader, slots=2, plain_backward=plain_backward) as group:
+    """A second attempt at the slot must not hide the mistake by supplying the micro-batch that is
+    read ahead.
+    """
+    with WorkerGroup(
+        endpoint, tmp_path, SCRIPT, reader=reader, slots=2, plain_backward=plain_backward
+    ) as group:
         group.start("w0", "w1")
         group.world("w0", "w1")
         group.until(lambda: f"{TOO_EARLY} 0" in group.failure("w0") + group.failure("w1"))
@@ -61,7 +69,9 @@ def test_reading_ahead_is_rejected_when_each_worker_has_one_slot(
 
 
 @pytest.mark.slow
-def test_peer_completes_run_when_one_worker_continues_without_skip(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_peer_completes_run_when_one_worker_continues_without_skip(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     script = f"{read_ahead.__name__}:continue_on_one_worker"
     expected = alone(script, tmp_path)
     with WorkerGroup(endpoint, tmp_path, script) as group:
@@ -97,7 +107,9 @@ def test_reading_ahead_is_rejected_in_further_pass() -> None:
 
 @pytest.mark.parametrize("processed", [0, 1])
 def test_request_from_another_thread_is_rejected(processed: int) -> None:
-    """Whether a prefetching thread overtakes the backward pass is a race, so the error must not depend on that."""
+    """Whether a prefetching thread overtakes the backward pass is a race, so the error must not
+    depend on that.
+    """
 
     def in_step(step: Any, model: nn.Module, _: torch.optim.Optimizer) -> None:
         batches = iter(step)
@@ -110,7 +122,9 @@ def test_request_from_another_thread_is_rejected(processed: int) -> None:
         train(in_step)
 
 
-@pytest.mark.parametrize("calls", [("skip",), ("backward", "skip"), ("plain", "skip"), ("skip", "backward")])
+@pytest.mark.parametrize(
+    "calls", [("skip",), ("backward", "skip"), ("plain", "skip"), ("skip", "backward")]
+)
 def test_skipped_micro_batch_is_excluded_from_gradient_and_loss(calls: tuple[str, ...]) -> None:
     def in_step(step: Any, model: nn.Module, _: torch.optim.Optimizer) -> None:
         for _pass in range(2):
@@ -130,7 +144,9 @@ def test_skipped_micro_batch_is_excluded_from_gradient_and_loss(calls: tuple[str
                         loss.backward()
             x, y = (torch.cat(part) for part in zip(*kept, strict=True))
             loss, parameters = F.cross_entropy(model(x), y), list(model.parameters())
-            torch.testing.assert_close([p.grad for p in parameters], list(torch.autograd.grad(loss, parameters)))
+            torch.testing.assert_close(
+                [p.grad for p in parameters], list(torch.autograd.grad(loss, parameters))
+            )
             assert step.loss == pytest.approx(loss.item(), rel=1e-5)
         model.zero_grad()
 
@@ -160,7 +176,9 @@ def test_plain_backward_is_accepted_when_only_newly_unfrozen_parameters_get_grad
 
 
 @pytest.mark.parametrize("skips", [False, True])
-def test_gradient_is_recognized_when_parameter_is_unfrozen_only_inside_micro_batch(skips: bool) -> None:
+def test_gradient_is_recognized_when_parameter_is_unfrozen_only_inside_micro_batch(
+    skips: bool,
+) -> None:
     model = net()
     first, _, last = model.children()
     last.requires_grad_(False)

@@ -28,7 +28,9 @@ def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir() if p.is_file()] == ["best.pt"]
 
 
-def test_previous_file_survives_when_main_process_dies_while_writing(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_previous_file_survives_when_main_process_dies_while_writing(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     path = tmp_path / "best.pt"
     with WorkerGroup(endpoint, tmp_path, SCRIPT, path=str(path)) as group:
         group.start("w0", "w1", hold={"w0": (1, -1)})

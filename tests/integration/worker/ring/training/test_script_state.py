@@ -1,4 +1,6 @@
-"""Tests that realistic script state is bitwise identical in plain PyTorch, on one worker, and across failures."""
+"""Tests that realistic script state is bitwise identical in plain PyTorch, on one worker, and
+across failures.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,19 @@ SCRIPT = "support.cases:train"
 
 
 def first_difference(got: dict[str, Any], expected: dict[str, Any]) -> str:
-    """Describe the first difference between two runs. Steps that a joining worker did not see are skipped."""
+    """Describe the first difference between two runs.
+
+    Steps that a joining worker did not see are skipped.
+    """
     for step in sorted(got["trail"], key=int):
         mine, theirs = got["trail"][step], expected["trail"][step]
         if mine != theirs:
             objects = [n for n in theirs[0] if mine[0].get(n) != theirs[0][n]]
             names = ("objects", "loss", "metrics", "norm", "gradients")
-            return f"step {step}: {[n for n, a, b in zip(names, mine, theirs, strict=True) if a != b]} {objects}"
+            return (
+                f"step {step}: "
+                f"{[n for n, a, b in zip(names, mine, theirs, strict=True) if a != b]} {objects}"
+            )
     return "" if got["final"] == expected["final"] else f"final: {got['final']} {expected['final']}"
 
 
@@ -45,7 +53,9 @@ def single_worker_result(references: dict[str, Any], case: str, directory: Path)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_single_worker_matches_plain_torch(case: str, references: dict[str, Any], tmp_path: Path) -> None:
+def test_single_worker_matches_plain_torch(
+    case: str, references: dict[str, Any], tmp_path: Path
+) -> None:
     assert first_difference(single_worker_result(references, case, tmp_path), plain(case)) == ""
 
 
@@ -74,7 +84,9 @@ def spare_takes_over(group: WorkerGroup) -> list[str]:
 
 
 def different_initial_weights(group: WorkerGroup) -> list[str]:
-    """Start w1 with different initial weights, which it replaces with w0's before the first step."""
+    """Start w1 with different initial weights, which it replaces with w0's before the first
+    step.
+    """
     group.start("w0", "w1", seeds={"w1": 7})
     group.world("w0", "w1")
     return ["w0", "w1"]
@@ -107,8 +119,12 @@ def test_result_matches_single_worker_after_membership_changes(
 
 
 @pytest.mark.slow
-def test_joining_worker_replays_metrics_averages_and_scales(endpoint: Endpoint, tmp_path: Path) -> None:
-    """The worker catches up outside the ring by running the user's loop for each result, and is then admitted."""
+def test_joining_worker_replays_metrics_averages_and_scales(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    """The worker catches up outside the ring by running the user's loop for each result, and is
+    then admitted.
+    """
     expected = alone(SCRIPT, tmp_path, case="many", epochs=8)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="many", epochs=8, pace=0.01) as group:
         group.start("w0", "w1", hold={"w0": (30, 0)})
@@ -123,18 +139,25 @@ def test_joining_worker_replays_metrics_averages_and_scales(endpoint: Endpoint, 
 
 @pytest.mark.parametrize("case", CASES)
 def test_state_loads_into_new_objects_at_any_step_without_changing_source(case: str) -> None:
-    """Optimizers have no state before the first step. Loading must work whether or not either side has state."""
+    """Optimizers have no state before the first step.
+
+    Loading must work whether or not either side has state.
+    """
     c = make(case)
     with reknit.join(reknit.State(**c.objects())) as ring:
         if case == "odd":
             ring.merge("model.mean", "mean")
-        for step in ring.steps(c.dataset, micro_batch=c.micro, slots=c.slots, epochs=c.epochs, seed=3):
+        for step in ring.steps(
+            c.dataset, micro_batch=c.micro, slots=c.slots, epochs=c.epochs, seed=3
+        ):
             if step.index in (0, 1, 4):
                 assert_state_transfers(c, make(case, 9))
                 trained = make(case, 9)
                 for p in trained.objects()["model"].parameters():
                     p.grad = torch.ones_like(p) if p.requires_grad else None
-                for optimizer in (o for o in trained.objects().values() if isinstance(o, torch.optim.Optimizer)):
+                for optimizer in (
+                    o for o in trained.objects().values() if isinstance(o, torch.optim.Optimizer)
+                ):
                     optimizer.step()
                 assert_state_transfers(c, trained)
             for batch in step:
@@ -143,7 +166,9 @@ def test_state_loads_into_new_objects_at_any_step_without_changing_source(case: 
 
 
 def assert_state_transfers(c: Case, other: Case) -> None:
-    """Assert that loading the state of `c` into `other` makes them equal and leaves `c` unchanged."""
+    """Assert that loading the state of `c` into `other` makes them equal and leaves `c`
+    unchanged.
+    """
     before = hashes(c)
     tracked = Tracked(**c.objects())
     layout = describe(tracked)

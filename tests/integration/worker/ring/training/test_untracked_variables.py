@@ -1,4 +1,7 @@
-"""Tracked values reach joining workers and resumed runs. Untracked ones cause an error or a warning."""
+"""Tracked values reach joining workers and resumed runs.
+
+Untracked ones cause an error or a warning.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,9 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
-def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
+def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
     with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_changed_dropout", pace=0.01) as group:
         group.verifies = True
         group.start("w0", "w1", hold={"w1": (5, 0)})
@@ -63,10 +68,13 @@ def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(endpoin
         group.held("w1")
         group.go("w1")
         group.join("w2", "w0", "w1")
-        group.kill("w1")  # Without the shards service, a joining worker gets micro-batches only after a failure.
+        # Without the shards service, a joining worker gets micro-batches only after a failure.
+        group.kill("w1")
         group.world("w0", "w2")
         group.until(lambda: group.of(WorkerRefused) or group.of(WorkerDiverged))
-        assert {event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))} == {"w2"}
+        assert {
+            event.worker for event in (*group.of(WorkerRefused), *group.of(WorkerDiverged))
+        } == {"w2"}
 
 
 def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
@@ -77,7 +85,8 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
         group.held("w1")
         group.go("w1")
         group.start("w2")
-        # The worker also compares its weights while it catches up, so it may be evicted before it is admitted.
+        # The worker also compares its weights while it catches up, so it may be evicted before it
+        # is admitted.
         group.until(lambda: group.caught_up("w2") or group.of(WorkerRefused))
         group.world("w0", "w1", "w2", planned=True)
         generation = 2
@@ -103,7 +112,9 @@ def transfer(source: Tracked, target: Tracked) -> None:
     serialization.load(target, captured.layout, memory)
 
 
-def test_values_may_be_added_to_a_script_that_has_a_checkpoint(capsys: pytest.CaptureFixture[str]) -> None:
+def test_values_may_be_added_to_a_script_that_has_a_checkpoint(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     target = Tracked(model=net(), count=3)
     transfer(Tracked(model=net()), target)
     assert target.items.values["count"] == 3
@@ -114,9 +125,14 @@ def train_without(*forgotten: str) -> None:
     model = net()
     optimizer = torch.optim.Adam(model.parameters())
     warmup, decay = lr_scheduler.LinearLR(optimizer), lr_scheduler.StepLR(optimizer, 3)
-    scheduler, scaler = lr_scheduler.SequentialLR(optimizer, [warmup, decay], [2]), torch.amp.GradScaler("cpu")
+    scheduler, scaler = (
+        lr_scheduler.SequentialLR(optimizer, [warmup, decay], [2]),
+        torch.amp.GradScaler("cpu"),
+    )
     objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
-    state = reknit.State(**{name: value for name, value in objects.items() if name not in forgotten})
+    state = reknit.State(
+        **{name: value for name, value in objects.items() if name not in forgotten}
+    )
     with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=2):
             for x, y in step:

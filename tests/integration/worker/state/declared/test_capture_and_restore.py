@@ -92,7 +92,9 @@ def flattened_items(order: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize("has_stepped", [True, False])
 @pytest.mark.parametrize("order", [1, -1])
-def test_flattened_optimizer_is_restored_together_with_gradients(order: int, has_stepped: bool) -> None:
+def test_flattened_optimizer_is_restored_together_with_gradients(
+    order: int, has_stepped: bool
+) -> None:
     source, target = flattened_items(order), flattened_items(-order)
     source["model"](torch.ones(3)).sum().backward()
     if has_stepped:
@@ -101,7 +103,9 @@ def test_flattened_optimizer_is_restored_together_with_gradients(order: int, has
     transfer(source, target)
     for items in (source, target):
         items["optimizers"].inner.step()
-    torch.testing.assert_close(target["model"].state_dict(), source["model"].state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        target["model"].state_dict(), source["model"].state_dict(), rtol=0, atol=0
+    )
 
 
 def test_flattened_optimizer_is_saved_before_a_sharded_model_that_was_just_evaluated() -> None:
@@ -115,26 +119,35 @@ def test_flattened_optimizer_is_saved_before_a_sharded_model_that_was_just_evalu
         with torch.no_grad():
             model(torch.ones(1, 2))
         values = {"optimizer": optimizer, "model": model}
-        assert any("exp_avg" in stored.path for stored in capture(Items(values), values).description.tensors)
+        assert any(
+            "exp_avg" in stored.path
+            for stored in capture(Items(values), values).description.tensors
+        )
     finally:
         dist.destroy_process_group()
 
 
 def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> None:
     first, second = torch.zeros(1), torch.zeros(1)
-    transfer({"a": [torch.tensor([1.0])], "b": [torch.tensor([2.0])]}, {"b": [second], "a": [first]})
+    transfer(
+        {"a": [torch.tensor([1.0])], "b": [torch.tensor([2.0])]}, {"b": [second], "a": [first]}
+    )
     assert (first.item(), second.item()) == (1.0, 2.0)
 
 
 def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None:
     def assert_in_one_bucket(model: nn.Module) -> None:
-        assert [parameter.grad.tolist() for parameter in model.parameters()] == [[[2.0, 3.0]], [1.0]]
+        assert [parameter.grad.tolist() for parameter in model.parameters()] == [
+            [[2.0, 3.0]],
+            [1.0],
+        ]
         assert len({parameter.grad.untyped_storage() for parameter in model.parameters()}) == 1
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         source, target = (
-            nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True) for _ in range(2)
+            nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
+            for _ in range(2)
         )
         source(torch.tensor([2.0, 3.0])).backward()
         for _ in range(2):  # DDP rebuilds its buckets only the first time.
@@ -190,8 +203,12 @@ def test_fsdp1_is_rejected_wherever_it_is_declared() -> None:
 
 @pytest.fixture
 def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Provide a process group, and restore CPU tensors in the same way as those of an accelerator."""
-    monkeypatch.setattr(Restorer, "_on_accelerator", lambda _, coded: restore._tensor_indices(coded))
+    """Provide a process group, and restore CPU tensors in the same way as those of an
+    accelerator.
+    """
+    monkeypatch.setattr(
+        Restorer, "_on_accelerator", lambda _, coded: restore._tensor_indices(coded)
+    )
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -211,11 +228,16 @@ def full_device(as_on_accelerator: None, monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.usefixtures("as_on_accelerator")
 @pytest.mark.parametrize("is_declared", [True, False])
-def test_sharded_average_does_not_overwrite_the_model_that_it_started_from(is_declared: bool) -> None:
+def test_sharded_average_does_not_overwrite_the_model_that_it_started_from(
+    is_declared: bool,
+) -> None:
     source, target, reference = (fully_shard(nn.BatchNorm1d(2)) for _ in range(3))
     origin = target if is_declared else reference
     average = Holder({key: value + 5 for key, value in source.state_dict().items()})
-    transfer({"model": source, "ema": average}, {"model": target, "ema": Holder(dict(origin.state_dict()))})
+    transfer(
+        {"model": source, "ema": average},
+        {"model": target, "ema": Holder(dict(origin.state_dict()))},
+    )
     assert origin.weight.to_local().tolist() == origin.running_var.tolist() == [1, 1]
 
 
@@ -231,7 +253,11 @@ def test_sharded_weights_and_moments_in_wrappers_need_no_second_copy() -> None:
     def storages() -> list[torch.UntypedStorage]:
         nested = target["nested"].state
         flat = target["flat"].state_dict()
-        tensors = nested["model"]["bias"], nested["optimizer"]["state"][0]["exp_avg"], flat["state.bias.exp_avg"]
+        tensors = (
+            nested["model"]["bias"],
+            nested["optimizer"]["state"][0]["exp_avg"],
+            flat["state.bias.exp_avg"],
+        )
         return [tensor.to_local().untyped_storage() for tensor in tensors]
 
     target = build()
@@ -279,7 +305,9 @@ assert [state["momentum_buffer"].device.type for state in target["optimizer"].st
 
 
 @pytest.mark.slow
-def test_moments_follow_only_the_model_that_has_moved_to_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_moments_follow_only_the_model_that_has_moved_to_an_accelerator(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The fake device needs a process of its own."""
     directory = Path(__file__).parent
     monkeypatch.setenv("PYTHONPATH", str(directory.parents[2] / "bench" / "workloads"), prepend=":")
@@ -293,9 +321,18 @@ STATE = {"moment": torch.tensor([1.001, 2.0]), "count": 3}
     ("change", "message"),
     [
         (lambda state: {"count": 3}, "item.moment is missing"),
-        (lambda state: state | {"moment": torch.zeros(2)}, "item.moment does not have the saved values"),
-        (lambda state: state | {"moment": torch.zeros(2).bfloat16()}, "item.moment does not have the saved values"),
-        (lambda state: state | {"moment": state["moment"][None]}, r"item.moment has the shape \[1, 2\]"),
+        (
+            lambda state: state | {"moment": torch.zeros(2)},
+            "item.moment does not have the saved values",
+        ),
+        (
+            lambda state: state | {"moment": torch.zeros(2).bfloat16()},
+            "item.moment does not have the saved values",
+        ),
+        (
+            lambda state: state | {"moment": state["moment"][None]},
+            r"item.moment has the shape \[1, 2\]",
+        ),
         (lambda state: state["other"], "failed to restore item: KeyError"),
     ],
 )
@@ -308,12 +345,17 @@ def test_restore_fails_when_a_tensor_is_not_loaded(change: Any, message: str) ->
     ("change", "message"),
     [
         (dict, ""),
-        (lambda state: state | {"moment": state["moment"].bfloat16()}, "was cast from float32 to bfloat16"),
+        (
+            lambda state: state | {"moment": state["moment"].bfloat16()},
+            "was cast from float32 to bfloat16",
+        ),
         (lambda state: state | {"count": 4}, "item.count has a different value"),
         (lambda state: state | {"extra": torch.ones(1)}, "item.extra was not in the saved state"),
     ],
 )
-def test_other_differences_are_warnings(change: Any, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_differences_are_warnings(
+    change: Any, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     transfer({"item": Holder(STATE)}, {"item": Holder(change=change)})
     printed = capsys.readouterr().err
     assert message in printed
@@ -322,7 +364,9 @@ def test_other_differences_are_warnings(change: Any, message: str, capsys: pytes
 
 def test_only_keys_and_shapes_are_compared_after_a_resize() -> None:
     transfer(
-        {"item": Holder(STATE)}, {"item": Holder(change=lambda _: STATE | {"moment": torch.ones(2)})}, world_size=2
+        {"item": Holder(STATE)},
+        {"item": Holder(change=lambda _: STATE | {"moment": torch.ones(2)})},
+        world_size=2,
     )
     with pytest.raises(StateError, match="missing"):
         transfer({"item": Holder(STATE)}, {"item": Holder(change=lambda _: {})}, world_size=2)
@@ -350,14 +394,17 @@ def test_random_numbers_that_state_dict_draws_are_returned() -> None:
 @pytest.mark.parametrize("consumed", [0, 3])
 def test_saving_and_restoring_do_not_start_a_stateful_loader(consumed: int) -> None:
     def loader() -> StatefulDataLoader:
-        return StatefulDataLoader(range(8), shuffle=True, generator=torch.Generator().manual_seed(0))
+        return StatefulDataLoader(
+            range(8), shuffle=True, generator=torch.Generator().manual_seed(0)
+        )
 
     source, second, third = loader(), loader(), loader()
     iterator = iter(source) if consumed else None
     for _ in range(consumed):
         next(iterator)
     transfer({"loader": source}, {"loader": second})
-    transfer({"loader": second}, {"loader": third})  # The second loader has a state, but has not started yet.
+    # The second loader has a state, but has not started yet.
+    transfer({"loader": second}, {"loader": third})
     assert second._iterator is None
     assert third._iterator is None
     assert list(third) == list(loader())[consumed:]
@@ -401,7 +448,11 @@ def with_buffers() -> nn.Module:
 @pytest.mark.parametrize("world_size", [1, 2])
 def test_buffers_that_load_state_dict_cannot_restore(world_size: int) -> None:
     source, target = with_buffers(), with_buffers()
-    source.grown, source.lazy, source.scale = torch.arange(3.0), torch.ones(4), torch.full((2,), 5.0)
+    source.grown, source.lazy, source.scale = (
+        torch.arange(3.0),
+        torch.ones(4),
+        torch.full((2,), 5.0),
+    )
     source.register_buffer("late", torch.ones(()))
     scale = target.scale
     transfer({"model": source}, {"model": target}, world_size=world_size)

@@ -41,7 +41,9 @@ def boundaries(body: Callable[[int], object], *declared: object) -> list[int]:
     return found
 
 
-def accumulating(model, optimizer, *, clears_first=True, set_to_none=True, update=None) -> Callable[[int], None]:
+def accumulating(
+    model, optimizer, *, clears_first=True, set_to_none=True, update=None
+) -> Callable[[int], None]:
     def body(step: int) -> None:
         if clears_first and step % 3 == 1:
             optimizer.zero_grad(set_to_none=set_to_none)
@@ -65,7 +67,12 @@ def test_accumulation_ends_with_optimizer_step(clears_first: bool, set_to_none: 
 def test_evaluation_neither_starts_nor_ends_accumulation() -> None:
     model, optimizer = create()
     train = accumulating(model, optimizer)
-    assert boundaries(lambda step: train(step) if step in (1, 3) else loss(model), optimizer) == [3, 4, 5, 6]
+    assert boundaries(lambda step: train(step) if step in (1, 3) else loss(model), optimizer) == [
+        3,
+        4,
+        5,
+        6,
+    ]
 
 
 def test_idle_generator_of_gan_is_not_accumulating() -> None:
@@ -86,7 +93,9 @@ def test_idle_generator_of_gan_is_not_accumulating() -> None:
 
 def test_unused_optimizer_of_same_parameters_is_not_accumulating() -> None:
     model, optimizer = create()
-    assert boundaries(accumulating(model, optimizer), optimizer, torch.optim.SGD(model.parameters())) == [3, 6]
+    assert boundaries(
+        accumulating(model, optimizer), optimizer, torch.optim.SGD(model.parameters())
+    ) == [3, 6]
 
 
 def test_overflowed_gradients_of_scaler_are_not_at_boundary() -> None:
@@ -148,7 +157,9 @@ def test_sharded_gradients_that_are_cleared_in_place_are_followed() -> None:
     fsdp = pytest.importorskip("torch.distributed.fsdp")
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
-        model = fsdp.fully_shard(nn.Sequential(nn.Linear(2, 2), nn.Tanh()), mesh=dist.init_device_mesh("cpu", (1,)))
+        model = fsdp.fully_shard(
+            nn.Sequential(nn.Linear(2, 2), nn.Tanh()), mesh=dist.init_device_mesh("cpu", (1,))
+        )
         optimizer = torch.optim.Adam(model.parameters())
         body = accumulating(model, optimizer, clears_first=False, set_to_none=False)
         assert boundaries(body, optimizer) == [3, 6]
@@ -168,7 +179,9 @@ def test_compiled_optimizer_step_has_same_graphs_and_result() -> None:
         torch.compiler.reset()
         model, optimizer = create()
         body = accumulating(model, optimizer, update=torch.compile(optimizer.step, backend=backend))
-        assert boundaries(body, optimizer if is_declared else None) == ([3, 6] if is_declared else ALL)
+        assert boundaries(body, optimizer if is_declared else None) == (
+            [3, 6] if is_declared else ALL
+        )
         return sizes, model.weight.tolist()
 
     assert train(is_declared=True) == train(is_declared=False)

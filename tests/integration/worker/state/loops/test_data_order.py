@@ -1,4 +1,7 @@
-"""The data order of wrapped loaders and nested samplers. The reference is the same iterable without interruption."""
+"""The data order of wrapped loaders and nested samplers.
+
+The reference is the same iterable without interruption.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset, Sampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    Sampler,
+)
 from tqdm import tqdm
 
 from reknit._utils.errors import StateError
@@ -32,7 +42,9 @@ SAMPLES: Any = range(24)
 
 
 class Attempt:
-    """Runs the epochs of one process as `Loops` does, and records what would be reported to the coordinator."""
+    """Runs the epochs of one process as `Loops` does, and records what would be reported to the
+    coordinator.
+    """
 
     allows_dataset_change = False
 
@@ -46,7 +58,9 @@ class Attempt:
         self.is_checked = False
         self.saved = copy.deepcopy(saved or {})
         coordinator: Any = self
-        self._context = OrderContext(Items({}), coordinator, lambda _, text: self.warnings.append(text), Histories())
+        self._context = OrderContext(
+            Items({}), coordinator, lambda _, text: self.warnings.append(text), Histories()
+        )
         self.start_training()
         if saved:
             self._epochs.resume(self.saved["epochs"], rank_is_new=False)
@@ -59,9 +73,13 @@ class Attempt:
     def note_data_order_checked(self) -> None:
         self.is_checked = True
 
-    def epoch(self, iterable: Any, stop: int | None = None, *, rank_is_new: bool = False) -> list[str]:
+    def epoch(
+        self, iterable: Any, stop: int | None = None, *, rank_is_new: bool = False
+    ) -> list[str]:
         order = DataOrder(self._context, iterable, self._epochs, 0)
-        observe = order.digest.indices if skipping.skips_without_loading(iterable) else order.digest.items
+        observe = (
+            order.digest.indices if skipping.skips_without_loading(iterable) else order.digest.items
+        )
         saved = self.saved
         if count := saved.get("count", 0):
             order.resume(saved["order"], rank_is_new=rank_is_new)
@@ -81,7 +99,11 @@ class Attempt:
             order.check_exhausted(count, skipping.length(iterable))
             order.end(count, skipping.length(iterable))
         else:
-            self.saved |= {"count": count, "at_start": at_start, "order": order.state_dict(count, ended=False)}
+            self.saved |= {
+                "count": count,
+                "at_start": at_start,
+                "order": order.state_dict(count, ended=False),
+            }
         self.saved["epochs"] = self._epochs.state_dict(0, ended=False)
         return batches
 
@@ -131,7 +153,9 @@ class Augmented(Dataset):
 
 
 def loader(state: Any, permute: Callable[[Any], Any]) -> DataLoader:
-    return DataLoader(SAMPLES, batch_sampler=BatchSampler(Permuting(state, permute), 3, drop_last=False))
+    return DataLoader(
+        SAMPLES, batch_sampler=BatchSampler(Permuting(state, permute), 3, drop_last=False)
+    )
 
 
 def seeded(seed: int = 1) -> DataLoader:
@@ -150,7 +174,9 @@ def forward(batches: Any) -> Iterator[Any]:
 
 def fabric_loader(**options: Any) -> Any:
     fabric = pytest.importorskip("lightning.fabric").Fabric(accelerator="cpu")
-    return fabric.setup_dataloaders(DataLoader(SAMPLES, 3, sampler=DistributedSampler(SAMPLES, 1, 0), **options))
+    return fabric.setup_dataloaders(
+        DataLoader(SAMPLES, 3, sampler=DistributedSampler(SAMPLES, 1, 0), **options)
+    )
 
 
 def combined_loader() -> Any:
@@ -167,10 +193,17 @@ LOADERS: dict[str, Callable[[], Any]] = {
     "counting sampler": lambda: DataLoader(SAMPLES, 3, sampler=Counting()),
     "counting stream": lambda: DataLoader(Counting(), 3),
 }
-WRAPPERS: dict[str, Callable[[Any], Any]] = {"none": lambda one: one, "slots": Wrapper, "tqdm": tqdm, "yield": forward}
+WRAPPERS: dict[str, Callable[[Any], Any]] = {
+    "none": lambda one: one,
+    "slots": Wrapper,
+    "tqdm": tqdm,
+    "yield": forward,
+}
 
 
-def assert_resumes(build: Callable[[], Any], wrap: Callable[[Any], Any], stops: list[int | None]) -> Attempt:
+def assert_resumes(
+    build: Callable[[], Any], wrap: Callable[[Any], Any], stops: list[int | None]
+) -> Attempt:
     """Restart after each of `stops`, which is a number of batches or the end of the epoch."""
     np.random.seed(0)
     torch.manual_seed(0)
@@ -211,8 +244,15 @@ def resume_in_second_epoch(before: Any, after: Any, **options: Any) -> Attempt:
 
 
 def test_order_survives_wrapped_persistent_workers() -> None:
-    options = {"shuffle": True, "num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
-    assert resume_in_second_epoch(*(Wrapper(DataLoader(SAMPLES, 3, **options)) for _ in range(2))).is_checked
+    options = {
+        "shuffle": True,
+        "num_workers": 1,
+        "persistent_workers": True,
+        "multiprocessing_context": "fork",
+    }
+    assert resume_in_second_epoch(
+        *(Wrapper(DataLoader(SAMPLES, 3, **options)) for _ in range(2))
+    ).is_checked
 
 
 @pytest.mark.parametrize("wrapper", ["none", "slots"])
@@ -239,8 +279,12 @@ def test_sampler_that_draws_between_steps_is_not_reported() -> None:
 
 
 @pytest.mark.parametrize(("before", "reports"), [(24, 1), (18, 0)])
-def test_short_epoch_is_reported_unless_the_length_is_an_estimate(before: int, reports: int) -> None:
-    attempt = resume_in_second_epoch(loader(None, lambda _: range(before)), loader(None, lambda _: range(18)))
+def test_short_epoch_is_reported_unless_the_length_is_an_estimate(
+    before: int, reports: int
+) -> None:
+    attempt = resume_in_second_epoch(
+        loader(None, lambda _: range(before)), loader(None, lambda _: range(18))
+    )
     assert len(attempt.differences) == reports
 
 
@@ -248,12 +292,19 @@ def test_configuration_is_not_overwritten() -> None:
     sampler: Any = DistributedSampler(SAMPLES, 2, 1, seed=7)
     after: Any = DataLoader(SAMPLES, 2, sampler=sampler)
     resume_in_second_epoch(DataLoader(SAMPLES, 3, sampler=DistributedSampler(SAMPLES, 1, 0)), after)
-    assert (sampler.rank, sampler.num_replicas, sampler.seed, after.batch_sampler.batch_size) == (1, 2, 7, 2)
+    assert (sampler.rank, sampler.num_replicas, sampler.seed, after.batch_sampler.batch_size) == (
+        1,
+        2,
+        7,
+        2,
+    )
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_new_rank_restores_only_a_generator_with_the_same_seed(seed: int) -> None:
-    assert resume_in_second_epoch(seeded(1), seeded(seed), rank_is_new=True).is_checked == (seed == 1)
+    assert resume_in_second_epoch(seeded(1), seeded(seed), rank_is_new=True).is_checked == (
+        seed == 1
+    )
 
 
 def test_loader_that_each_epoch_creates_is_not_restored_between_epochs() -> None:
@@ -313,7 +364,9 @@ def test_loader_of_a_finished_training_causes_a_warning_in_the_next_one() -> Non
 
 
 @pytest.mark.parametrize(("second_seed", "warns"), [(1, False), (2, True)])
-def test_loader_of_a_skipped_training_causes_a_warning_unless_it_has_resumed(second_seed: int, warns: bool) -> None:
+def test_loader_of_a_skipped_training_causes_a_warning_unless_it_has_resumed(
+    second_seed: int, warns: bool
+) -> None:
     first = Attempt()
     first.epoch(seeded(1))
     second = Attempt()
@@ -341,7 +394,9 @@ def test_epoch_counter_survives_several_skipped_trainings() -> None:
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_shared_loader_causes_a_notice_before_any_restart(is_shared: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_loader_causes_a_notice_before_any_restart(
+    is_shared: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     attempt = Attempt()
     notices: list[str] = []
     monkeypatch.setattr(attempt.group, "report_once", notices.append)

@@ -1,4 +1,7 @@
-"""Loaders with worker processes resume by index. The reference is always a plain `DataLoader` without interruption."""
+"""Loaders with worker processes resume by index.
+
+The reference is always a plain `DataLoader` without interruption.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,22 @@ from reknit.worker.state.loops.loader_iterator import LoaderIterator, fresh_stat
 from reknit.worker.state.loops.worker_loaders import WorkerLoaders
 from support.augmented_data import Augmented, EagerSampler, LazyBatches, draw_offset
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork.*:DeprecationWarning")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:This DataLoader will create", "ignore:.*fork.*:DeprecationWarning"
+)
 
 OPTIONS: dict[str, Callable[[], dict[str, Any]]] = {
-    "shuffle": lambda: {"batch_size": 2, "shuffle": True, "num_workers": 3, "worker_init_fn": draw_offset},
-    "generator": lambda: {"batch_size": 2, "shuffle": True, "generator": torch.Generator().manual_seed(5)},
+    "shuffle": lambda: {
+        "batch_size": 2,
+        "shuffle": True,
+        "num_workers": 3,
+        "worker_init_fn": draw_offset,
+    },
+    "generator": lambda: {
+        "batch_size": 2,
+        "shuffle": True,
+        "generator": torch.Generator().manual_seed(5),
+    },
     "unbatched": lambda: {"batch_size": None, "sampler": range(11), "num_workers": 1},
     "eager": lambda: {"batch_size": 2, "sampler": EagerSampler(), "prefetch_factor": 1},
     "lazy lists": lambda: {"batch_sampler": LazyBatches(torch.Tensor.tolist)},
@@ -38,11 +52,15 @@ OPTIONS: dict[str, Callable[[], dict[str, Any]]] = {
 def build(seed: int, dataset: Augmented | None = None, **options: Any) -> DataLoader:
     for function in (torch.manual_seed, random.seed, np.random.seed):
         function(seed)
-    return DataLoader(dataset or Augmented(), **{"num_workers": 2, "multiprocessing_context": "fork"} | options)
+    return DataLoader(
+        dataset or Augmented(), **{"num_workers": 2, "multiprocessing_context": "fork"} | options
+    )
 
 
 def steps(batches: Iterable[Any], count: int | None = None) -> list[Any]:
-    """Return each batch with its type, and with a number from the global generator, as dropout would draw one."""
+    """Return each batch with its type, and with a number from the global generator, as dropout
+    would draw one.
+    """
     return [
         (type(batch), [torch.as_tensor(field).tolist() for field in batch], torch.rand(()).item())
         for batch in itertools.islice(batches, count)
@@ -54,7 +72,9 @@ class Attempt:
 
     def __init__(self, idle: Any = None) -> None:
         self.warnings: list[str] = []
-        self.loaders = WorkerLoaders(idle or {}, lambda _, reason: self.warnings.extend(filter(None, [reason])))
+        self.loaders = WorkerLoaders(
+            idle or {}, lambda _, reason: self.warnings.extend(filter(None, [reason]))
+        )
 
     def epoch(self, loader: DataLoader, saved: Any = None) -> LoaderIterator:
         batches = self.loaders.start_epoch(loader, saved)
@@ -75,7 +95,9 @@ def save_generators(loader: DataLoader) -> Callable[[DataLoader], None]:
     return restore
 
 
-def assert_resumes(options: Callable[[], dict[str, Any]], stops: Iterable[tuple[int, int]], **more: Any) -> None:
+def assert_resumes(
+    options: Callable[[], dict[str, Any]], stops: Iterable[tuple[int, int]], **more: Any
+) -> None:
     """Interrupt at each epoch and batch in `stops`. The first epoch ends with `break`."""
     lengths = (4, None, None)
     loader = build(0, **options(), **more)
@@ -123,7 +145,8 @@ def test_idle_persistent_workers_are_restored(length: int | None) -> None:
     loader, attempt = build(0, **options), Attempt()
     steps(attempt.epoch(loader), length)
     idle, restore = attempt.loaders.idle_states([]), save_generators(loader)
-    attempt = Attempt(Attempt(idle).loaders.idle_states([]))  # The second attempt fails before it uses the loader.
+    # The second attempt fails before it uses the loader.
+    attempt = Attempt(Attempt(idle).loaders.idle_states([]))
     restore(loader := build(1, **options))
     assert steps(attempt.epoch(loader)) == expected
 
@@ -137,7 +160,12 @@ def test_loader_behaves_the_same_outside_the_loop(persistent: bool) -> None:
 
     loader, attempt = build(0, **OPTIONS["shuffle"](), persistent_workers=persistent), Attempt()
     attributes = {name: value for name, value in vars(loader).items() if name != "_iterator"}
-    actual = [steps(attempt.epoch(loader), 3), steps(loader, 5), steps(attempt.epoch(loader)), steps(loader)]
+    actual = [
+        steps(attempt.epoch(loader), 3),
+        steps(loader, 5),
+        steps(attempt.epoch(loader)),
+        steps(loader),
+    ]
     assert actual == expected
     assert attributes.items() <= vars(loader).items()
     assert len(iter(loader)) == len(loader)
@@ -160,14 +188,20 @@ def test_error_reaches_the_script_unless_its_batch_was_only_prefetched() -> None
 
 def test_rest_of_epoch_resumes_after_a_resize() -> None:
     def rest() -> DataLoader:
-        loader = build(0, batch_size=2, sampler=DistributedSampler(Augmented(), 2, 1), persistent_workers=True)
+        loader = build(
+            0, batch_size=2, sampler=DistributedSampler(Augmented(), 2, 1), persistent_workers=True
+        )
         return skipping.rest_of_epoch(loader, 6)
 
     expected = [batch.noise.tolist() for batch in rest()]
     loader = rest()
     batches = Attempt().epoch(loader, fresh_state(loader, 0))
     skipping.advance(batches, 3)
-    assert [batch.noise.tolist() for batch in Attempt().epoch(rest(), batches.state_dict())] == expected[2:] != []
+    assert (
+        [batch.noise.tolist() for batch in Attempt().epoch(rest(), batches.state_dict())]
+        == expected[2:]
+        != []
+    )
 
 
 def test_late_resume_loads_no_skipped_sample() -> None:
@@ -180,7 +214,9 @@ def test_late_resume_loads_no_skipped_sample() -> None:
 def test_pinning_leaves_generator_states_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pinning needs an accelerator, so the test applies torch's function to what a worker sends."""
     pinned: list[torch.Tensor] = []
-    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor, *_: pinned.append(tensor) or tensor)
+    monkeypatch.setattr(
+        torch.Tensor, "pin_memory", lambda tensor, *_: pinned.append(tensor) or tensor
+    )
     sent = next(Attempt().epoch(build(0, batch_size=2)).torch_iterator)
     batch, *rest = pin_memory(sent)
     assert (type(batch), rest) == (type(sent[0]), list(sent[1:]))
@@ -197,7 +233,9 @@ def test_sampler_that_yields_other_indices_is_detected() -> None:
 
 
 def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
-    first, second, started = (build(0, batch_size=8, num_workers=1, persistent_workers=True) for _ in range(3))
+    first, second, started = (
+        build(0, batch_size=8, num_workers=1, persistent_workers=True) for _ in range(3)
+    )
     attempt = Attempt()
     steps(attempt.epoch(first))
     attempt.loaders.idle_states([])
@@ -218,4 +256,7 @@ def test_discarding_reports_progress() -> None:
     messages: list[str] = []
     skipping.discard(items, 6, messages.append, clock=itertools.count(step=4).__next__)
     assert next(items) == 6
-    assert messages[1:] == ["discarded 3 of 6 items; about 12 s remain", "discarded 6 of 6 items; about 0 s remain"]
+    assert messages[1:] == [
+        "discarded 3 of 6 items; about 12 s remain",
+        "discarded 6 of 6 items; about 0 s remain",
+    ]

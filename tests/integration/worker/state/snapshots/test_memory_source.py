@@ -26,9 +26,16 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def read(address: str, timeout: float) -> bytes:
     context = RunContext(
-        endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", unresponsive_timeout=timeout
+        endpoint=Endpoint(url=""),
+        job="j",
+        run="r",
+        node="a",
+        secret="s",
+        unresponsive_timeout=timeout,
     )
-    copy = Copy(part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1)
+    copy = Copy(
+        part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1
+    )
     with contextlib.closing(memory_source.MemorySource([copy], {}, context)) as source:
         return bytes(source.read(0, 0, 4, 0))
 
@@ -44,7 +51,9 @@ def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
         connection.recv(1)
 
     with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
-        listener = Listener("j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False)
+        listener = Listener(
+            "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
+        )
         with contextlib.closing(listener):
             assert read(listener.address, TIMEOUT) == b"data"
 

@@ -24,13 +24,17 @@ from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[ReplicatedSnapshots]:
     monkeypatch.setenv("LOCAL_RANK", "0")
-    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", snapshot_memory=3)
+    context = RunContext(
+        endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s", snapshot_memory=3
+    )
     ours, theirs = socket.socketpair()
     with ours, theirs:
         yield ReplicatedSnapshots(Group(), ours, Attached(1, {}, "", 0, 0.0), context)
 
 
-def test_digests_are_read_from_another_node_while_it_is_available(memory: ReplicatedSnapshots) -> None:
+def test_digests_are_read_from_another_node_while_it_is_available(
+    memory: ReplicatedSnapshots,
+) -> None:
     part = Part(step=1, rank=0, world_size=1)
     digests = StepDigests(*range(7))
     file = SnapshotFile(memfd.create("test"))
@@ -41,13 +45,24 @@ def test_digests_are_read_from_another_node_while_it_is_available(memory: Replic
         transfer.serve(connection, print, lambda _: os.dup(file.descriptor), bytes, dict)
 
     with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
-        listener = Listener("j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False)
+        listener = Listener(
+            "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
+        )
         with contextlib.closing(listener):
-            copy = Copy(part=part, name="f", node="b", address=listener.address, last_step=2, has_digests=True)
+            copy = Copy(
+                part=part,
+                name="f",
+                node="b",
+                address=listener.address,
+                last_step=2,
+                has_digests=True,
+            )
             assert memory.read_digests(copy) == {2: digests}
     assert memory.read_digests(copy) == {}
 
 
 def test_budget_applies_when_a_part_grows_slowly(memory: ReplicatedSnapshots) -> None:
-    rejected = next(size for size in range(2**19, 2**21, 1000) if not memory.prepare(size, leaving=False))
+    rejected = next(
+        size for size in range(2**19, 2**21, 1000) if not memory.prepare(size, leaving=False)
+    )
     assert 2**20 < rejected < 1.03 * 2**20

@@ -15,9 +15,17 @@ RECEIVING = Stall(seconds=40, collective="recv", open_ended=True)
 TIMED_OUT = Stall(seconds=8, collective="all_reduce", timed_out=True)
 
 
-def waits(*members: int, seconds: float = 40, sequence: int = 1, name: str = "all_reduce", shapes: str = "") -> Stall:
+def waits(
+    *members: int,
+    seconds: float = 40,
+    sequence: int = 1,
+    name: str = "all_reduce",
+    shapes: str = "",
+) -> Stall:
     collective = f"{name} #{sequence} in {members}"
-    return Stall(seconds, collective, shapes, group=str(members), members=members or None, sequence=sequence)
+    return Stall(
+        seconds, collective, shapes, group=str(members), members=members or None, sequence=sequence
+    )
 
 
 def connects(seconds: float) -> Stall:
@@ -27,7 +35,9 @@ def connects(seconds: float) -> Stall:
 @pytest.mark.parametrize(
     ("stalls", "rank"),
     [
-        pytest.param([ABSENT, waits(1, 2), waits(2, 3, seconds=20), ABSENT], 3, id="chain and bystander"),
+        pytest.param(
+            [ABSENT, waits(1, 2), waits(2, 3, seconds=20), ABSENT], 3, id="chain and bystander"
+        ),
         pytest.param([RECEIVING, waits(), waits(), None], 3, id="pipeline"),
         pytest.param([waits(), waits(), ABSENT, ABSENT], 2, id="whole node"),
         pytest.param([waits(), waits(), waits(2, 3), waits(2, 3)], 2, id="group within a node"),
@@ -35,19 +45,27 @@ def connects(seconds: float) -> Stall:
         pytest.param([waits(), ABSENT, ABSENT, waits()], None, id="two nodes"),
         pytest.param([waits()] * 4, None, id="all wait"),
         pytest.param([waits(sequence=2)] + [waits()] * 3, None, id="one is ahead"),
-        pytest.param([waits(name="scatter", shapes="[4]")] + [waits(name="scatter")] * 3, None, id="uneven shapes"),
+        pytest.param(
+            [waits(name="scatter", shapes="[4]")] + [waits(name="scatter")] * 3,
+            None,
+            id="uneven shapes",
+        ),
         pytest.param([Stall(seconds=40, idle_seconds=40)] * 4, None, id="all idle"),
         pytest.param([connects(40)] * 3 + [ABSENT], 3, id="first collective"),
         pytest.param([connects(150)] * 4, None, id="all connect"),
     ],
 )
-def test_hang_names_a_rank_only_if_the_suspects_share_a_node(stalls: list[Stall | None], rank: int | None) -> None:
+def test_hang_names_a_rank_only_if_the_suspects_share_a_node(
+    stalls: list[Stall | None], rank: int | None
+) -> None:
     hang = find_hang(stalls, "aabb", 30)
     assert hang.rank == rank
     assert (NO_NODE in hang.description) == (rank is None)
 
 
-@pytest.mark.parametrize("peer", [None, connects(100), Stall(seconds=100, starting=True), Stall(seconds=20)])
+@pytest.mark.parametrize(
+    "peer", [None, connects(100), Stall(seconds=100, starting=True), Stall(seconds=20)]
+)
 def test_slow_start_is_not_a_hang(peer: Stall | None) -> None:
     assert find_hang([connects(100), peer], "ab", 30) is None
 
@@ -57,10 +75,17 @@ def test_long_recv_is_not_a_hang() -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_nccl", "completed", "advances"), [(True, 3, False), (True, 4, True), (True, -1, True), (False, 3, True)]
+    ("is_nccl", "completed", "advances"),
+    [(True, 3, False), (True, 4, True), (True, -1, True), (False, 3, True)],
 )
-def test_queuing_behind_an_nccl_collective_is_not_progress(is_nccl: bool, completed: int, advances: bool) -> None:
-    before = {"is_nccl": is_nccl, "last_completed_collective": completed, "last_enqueued_collective": 4}
+def test_queuing_behind_an_nccl_collective_is_not_progress(
+    is_nccl: bool, completed: int, advances: bool
+) -> None:
+    before = {
+        "is_nccl": is_nccl,
+        "last_completed_collective": completed,
+        "last_enqueued_collective": 4,
+    }
     after = before | {"last_enqueued_collective": 5}
     assert (collective_progress([before]) != collective_progress([after])) == advances
 
@@ -87,7 +112,9 @@ def test_final_stall_outlasts_a_wait_until_the_rank_continues(
 
 
 @pytest.mark.parametrize(("first", "expected"), [(None, RECEIVING), (waits(), waits())])
-def test_short_stall_is_used_only_without_a_recorded_wait(first: Stall | None, expected: Stall) -> None:
+def test_short_stall_is_used_only_without_a_recorded_wait(
+    first: Stall | None, expected: Stall
+) -> None:
     final = FinalStall()
     final.observe(0.0, Progress("", first))
     final.observe(2.0, Progress("", short_stall=RECEIVING))

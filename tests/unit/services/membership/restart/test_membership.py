@@ -48,7 +48,12 @@ def test_requested_restart_is_planned_even_if_ranks_exit_with_zero() -> None:
     for rank in range(2):
         cluster.exit(rank, 0, expected=True)
     cluster.ready("a")
-    assert (len(cluster.attempts), cluster.world.restarts, cluster.failures, cluster.end) == (2, 0, [], None)
+    assert (len(cluster.attempts), cluster.world.restarts, cluster.failures, cluster.end) == (
+        2,
+        0,
+        [],
+        None,
+    )
 
 
 def test_run_completes_when_all_ranks_exit_with_zero() -> None:
@@ -143,7 +148,9 @@ def test_restart_waits_for_a_node_whose_killed_processes_are_slow_to_exit() -> N
 
 
 def checked_cluster(spares: str) -> Cluster:
-    """Return a job on the nodes a and b in which b has caused a failure, and has not been checked since."""
+    """Return a job on the nodes a and b in which b has caused a failure, and has not been checked
+    since.
+    """
     cluster = Cluster("", min_nodes=2, max_nodes=2)
     cluster.checked = dict.fromkeys("abc", 0)
     cluster.join("ab")
@@ -205,14 +212,17 @@ def test_spare_node_causes_no_restart_and_replaces_a_drained_node() -> None:
     leaving = cluster.attempts[-1].members[0]
     cluster.desk.publish(WorkerLeaving(leaving.worker, leaving.incarnation, reason="node a left"))
     for rank in range(4):
-        cluster.exit(rank, 0, expected=True)  # The script saves and exits on SIGTERM. The run is not complete.
+        # The script saves and exits on SIGTERM. The run is not complete.
+        cluster.exit(rank, 0, expected=True)
     cluster.desk.publish(AgentLeft(node="a"))
     cluster.ready("b")
     assert (cluster.layout, cluster.failures, cluster.end) == ("ccbb", [], None)
 
 
 def test_ranks_restart_when_an_agent_stops_its_processes_before_it_receives_their_ranks() -> None:
-    """Otherwise the other ranks would wait in `init_process_group`, which does not count as a hang."""
+    """Otherwise the other ranks would wait in `init_process_group`, which does not count as a
+    hang.
+    """
     cluster = Cluster("ab")
     cluster.stop_others(0, 1)
     cluster.desk.publish(AgentLeft(node="b"))
@@ -242,8 +252,12 @@ def test_root_cause_does_not_depend_on_the_order_of_exits(order: tuple[int, ...]
     assert [(failure.rank, failure.traceback) for failure in cluster.failures] == [(2, "Traceback")]
 
 
-@pytest.mark.parametrize(("rank", "code", "root"), [(2, -9, "rank 2 on b"), (2, 1, "node a"), (0, -9, "node a")])
-def test_root_cause_is_a_lost_node_unless_a_rank_on_another_node_was_killed(rank: int, code: int, root: str) -> None:
+@pytest.mark.parametrize(
+    ("rank", "code", "root"), [(2, -9, "rank 2 on b"), (2, 1, "node a"), (0, -9, "node a")]
+)
+def test_root_cause_is_a_lost_node_unless_a_rank_on_another_node_was_killed(
+    rank: int, code: int, root: str
+) -> None:
     cluster = Cluster("ab")
     cluster.exit(rank, code)
     cluster.desk.publish(AgentLeft(node="a"))
@@ -310,12 +324,19 @@ def test_progress_before_a_planned_restart_separates_two_failures_in_the_setup()
     assert (cluster.end, cluster.layout, cluster.attempts[-1].restarts) == (None, "aa", 2)
 
 
-@pytest.mark.parametrize(("steps", "survives"), [((20, 80), True), ((20, 20), False), ((-1, -1), False)])
-def test_same_hang_ends_the_run_only_without_progress(steps: tuple[int, int], *, survives: bool) -> None:
+@pytest.mark.parametrize(
+    ("steps", "survives"), [((20, 80), True), ((20, 20), False), ((-1, -1), False)]
+)
+def test_same_hang_ends_the_run_only_without_progress(
+    steps: tuple[int, int], *, survives: bool
+) -> None:
     cluster = Cluster("a", stuck_after=PROGRESS_SECONDS)
     for step in steps:
         cluster.broker_time += PROGRESS_SECONDS + 1
-        cluster.stalls = {0: Stall(seconds=WEEK, collective="all_reduce"), 1: Stall(seconds=WEEK, stack="evaluate")}
+        cluster.stalls = {
+            0: Stall(seconds=WEEK, collective="all_reduce"),
+            1: Stall(seconds=WEEK, stack="evaluate"),
+        }
         cluster.wait(1)
         cluster.stalls, cluster.steps = {}, {0: step, 1: step}
         cluster.stop_others()
@@ -388,9 +409,14 @@ def test_broker_outage_is_not_a_node_failure() -> None:
 
 
 @pytest.mark.parametrize(("stuck_after", "ranks"), [(0, []), (60, []), (20, [1])])
-def test_hang_restarts_the_ranks_only_after_stuck_after(stuck_after: float, ranks: list[int]) -> None:
+def test_hang_restarts_the_ranks_only_after_stuck_after(
+    stuck_after: float, ranks: list[int]
+) -> None:
     cluster = Cluster("a", stuck_after=stuck_after)
-    cluster.stalls = {0: Stall(seconds=30, collective="all_reduce #3"), 1: Stall(seconds=30, stack="evaluate")}
+    cluster.stalls = {
+        0: Stall(seconds=30, collective="all_reduce #3"),
+        1: Stall(seconds=30, stack="evaluate"),
+    }
     cluster.wait(1)
     assert [failure.rank for failure in cluster.failures] == ranks
 
@@ -407,7 +433,10 @@ def test_restarted_service_has_the_same_state() -> None:
     cluster = Cluster("ab")
     cluster.fail(2)
     cluster.exit(0, -9)
-    assert cluster.desk.replayed(MembershipState("j", "other")).log_state == cluster.desk.state.log_state
+    assert (
+        cluster.desk.replayed(MembershipState("j", "other")).log_state
+        == cluster.desk.state.log_state
+    )
 
 
 def waits(collective: str, shapes: str = "") -> Stall:
@@ -425,7 +454,9 @@ def waits(collective: str, shapes: str = "") -> Stall:
         ([Stall(seconds=10, collective="barrier"), Stall(seconds=40)], None),
     ],
 )
-def test_find_hang_names_the_rank_that_the_others_wait_for(stalls: list[Stall | None], rank: int | None) -> None:
+def test_find_hang_names_the_rank_that_the_others_wait_for(
+    stalls: list[Stall | None], rank: int | None
+) -> None:
     hang = find_hang(stalls, "abc"[: len(stalls)], 30)
     assert (hang.rank if hang else None) == rank
 
@@ -436,28 +467,39 @@ def test_find_hang_names_both_ranks_when_there_is_no_majority() -> None:
 
 
 @pytest.mark.parametrize("refused", [True, False])
-def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a_timeout(refused: bool) -> None:
+def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a_timeout(
+    refused: bool,
+) -> None:
     cluster = Cluster("ab", min_nodes=1)
     cluster.alive.remove("b")
-    decision = decide(cluster.desk.state, ReducerInput("j", Disconnected(7, "agent/b"), cluster.desk.now))
+    decision = decide(
+        cluster.desk.state, ReducerInput("j", Disconnected(7, "agent/b"), cluster.desk.now)
+    )
     cluster.desk.state = decision.state
     (probe,) = decision.do
     assert probe.address == "b:1"
-    cluster.desk.publish(probe.failed("j", "membership", "error", refused=refused, unique="1").event)
+    cluster.desk.publish(
+        probe.failed("j", "membership", "error", refused=refused, unique="1").event
+    )
     cluster.wait(0.25)
     assert (cluster.desk.events(WorldChanged)[-1].status == "paused") == refused
     if refused:
         cluster.stop_others(2, 3)
         cluster.ready("a")
         assert cluster.layout == "aa"
-        assert [failure.error for failure in cluster.failures] == ["node b was lost: its agent has died"]
+        assert [failure.error for failure in cluster.failures] == [
+            "node b was lost: its agent has died"
+        ]
 
 
 # --------------------------------------------------------------------------------------- Unresponsive and missing nodes
 
 
 def outage(cluster: Cluster, nodes: str, seconds: float) -> None:
-    """Let some nodes stop sending heartbeats. They stay absent until the test adds them to `alive` again."""
+    """Let some nodes stop sending heartbeats.
+
+    They stay absent until the test adds them to `alive` again.
+    """
     cluster.wait(3)
     cluster.alive = [node for node in cluster.alive if node not in nodes]
     cluster.wait(seconds)
@@ -479,7 +521,9 @@ def refuse_probe(cluster: Cluster, node: str) -> None:
         ({"join_timeout": 10}, 59),
     ],
 )
-def test_repeated_outages_within_the_timeout_have_no_effect(spec: dict[str, Any], seconds: float) -> None:
+def test_repeated_outages_within_the_timeout_have_no_effect(
+    spec: dict[str, Any], seconds: float
+) -> None:
     cluster = Cluster("ab", **spec)
     events = len(cluster.desk.log)
     for _ in range(2):
@@ -490,7 +534,9 @@ def test_repeated_outages_within_the_timeout_have_no_effect(spec: dict[str, Any]
 
 
 @pytest.mark.parametrize(("min_nodes", "spares", "layout"), [(1, "", "aa"), (2, "c", "aacc")])
-def test_job_restarts_without_an_unresponsive_node_after_the_timeout(min_nodes: int, spares: str, layout: str) -> None:
+def test_job_restarts_without_an_unresponsive_node_after_the_timeout(
+    min_nodes: int, spares: str, layout: str
+) -> None:
     cluster = Cluster("ab", min_nodes=min_nodes)
     cluster.join(spares)
     outage(cluster, "b", 61)
@@ -557,7 +603,9 @@ def test_short_outage_does_not_interrupt_the_save_of_a_planned_stop() -> None:
 
 
 @pytest.mark.parametrize("limit", [{}, {"max_restarts": 0, "stop_on_repeat": False}])
-def test_job_ends_when_a_needed_node_is_unresponsive_for_join_timeout(limit: dict[str, Any]) -> None:
+def test_job_ends_when_a_needed_node_is_unresponsive_for_join_timeout(
+    limit: dict[str, Any],
+) -> None:
     cluster = Cluster("ab", join_timeout=100, **limit)
     cluster.steps = {0: 9, 1: 9}
     outage(cluster, "b", 50)
@@ -600,15 +648,21 @@ def replicated_cluster(**spec: Any) -> Cluster:
 
 
 @pytest.mark.parametrize(("nodes", "status"), [("bd", "paused"), ("cd", "running")])
-def test_ranks_keep_running_when_only_unresponsive_nodes_hold_a_part_of_the_snapshot(nodes: str, status: str) -> None:
+def test_ranks_keep_running_when_only_unresponsive_nodes_hold_a_part_of_the_snapshot(
+    nodes: str, status: str
+) -> None:
     cluster = replicated_cluster()
     outage(cluster, nodes, 90)
     assert cluster.world.status == status
 
 
 @pytest.mark.parametrize("restart_service", [False, True])
-@pytest.mark.parametrize(("fate", "layout"), [("return", "aabbccdd"), ("die", "aabb"), ("vanish", "aabb")])
-def test_restart_waits_for_the_nodes_that_hold_the_snapshot(fate: str, layout: str, restart_service: bool) -> None:
+@pytest.mark.parametrize(
+    ("fate", "layout"), [("return", "aabbccdd"), ("die", "aabb"), ("vanish", "aabb")]
+)
+def test_restart_waits_for_the_nodes_that_hold_the_snapshot(
+    fate: str, layout: str, restart_service: bool
+) -> None:
     cluster = replicated_cluster(join_timeout=0)
     outage(cluster, "cd", 5)
     for rank in range(4):
@@ -636,7 +690,9 @@ def test_restart_waits_for_the_nodes_that_hold_the_snapshot(fate: str, layout: s
 
 
 def fail_during(cluster: Cluster, seconds: float, *, worked: float) -> list[float]:
-    """Fail every attempt that starts within some seconds, and return the pauses before the restarts."""
+    """Fail every attempt that starts within some seconds, and return the pauses before the
+    restarts.
+    """
     cluster.worked = worked
     end = cluster.desk.now + seconds
     pauses = []
@@ -666,7 +722,9 @@ def test_first_restart_is_immediate_and_later_pauses_grow(limit: dict[str, Any])
         (WEEK, 670, False),
     ],
 )
-def test_retry_period_grows_with_the_work_of_the_run(worked: float, seconds: float, survives: bool) -> None:
+def test_retry_period_grows_with_the_work_of_the_run(
+    worked: float, seconds: float, survives: bool
+) -> None:
     cluster = Cluster("a")
     fail_during(cluster, seconds, worked=worked)
     assert (cluster.end is None) == survives
@@ -719,7 +777,13 @@ def test_pause_between_retries_can_end_early(event: str) -> None:
 
 @pytest.mark.parametrize(
     ("idle", "first_step", "hangs"),
-    [(40, False, True), (20, False, False), (None, False, False), (40, True, False), (150, True, True)],
+    [
+        (40, False, True),
+        (20, False, False),
+        (None, False, False),
+        (40, True, False),
+        (150, True, True),
+    ],
 )
 def test_stuck_after_fires_when_all_ranks_are_idle_in_their_loop(
     idle: float | None, first_step: bool, hangs: bool
@@ -734,11 +798,17 @@ def test_stuck_after_fires_when_all_ranks_are_idle_in_their_loop(
 
 
 TIMED_OUT = Stall(seconds=8, collective="all_reduce #3", timed_out=True)
-GLOO_TIMEOUT = RankError(summary="RuntimeError: Timed out waiting", traceback="", origin="gloo", communication=True)
+GLOO_TIMEOUT = RankError(
+    summary="RuntimeError: Timed out waiting", traceback="", origin="gloo", communication=True
+)
 
 
-@pytest.mark.parametrize(("code", "error"), [(-6, None), (1, GLOO_TIMEOUT), (1, VALUE_ERROR), (3, None)])
-def test_repeated_timeout_quarantines_the_node_of_the_absent_rank(code: int, error: RankError | None) -> None:
+@pytest.mark.parametrize(
+    ("code", "error"), [(-6, None), (1, GLOO_TIMEOUT), (1, VALUE_ERROR), (3, None)]
+)
+def test_repeated_timeout_quarantines_the_node_of_the_absent_rank(
+    code: int, error: RankError | None
+) -> None:
     cluster = Cluster("ab")
     cluster.join("c")
     cluster.stalls = {0: TIMED_OUT, 1: TIMED_OUT, 2: TIMED_OUT, 3: Stall(seconds=8, stack="load")}
@@ -749,7 +819,9 @@ def test_repeated_timeout_quarantines_the_node_of_the_absent_rank(code: int, err
 
 
 @pytest.mark.parametrize("stalls", [dict.fromkeys(range(4), TIMED_OUT), {0: TIMED_OUT}, {}])
-def test_timeout_without_a_suspect_checks_all_nodes_and_quarantines_none(stalls: dict[int, Stall]) -> None:
+def test_timeout_without_a_suspect_checks_all_nodes_and_quarantines_none(
+    stalls: dict[int, Stall],
+) -> None:
     cluster = Cluster("ab", max_restarts=5, stop_on_repeat=False)
     cluster.join("c")
     cluster.stalls = stalls
@@ -786,15 +858,21 @@ def test_communication_errors_on_several_nodes_identify_no_node() -> None:
 
 
 @pytest.mark.parametrize("nodes", ["a", "ab"])
-@pytest.mark.parametrize("summary", ["has failed (TIMEOUT)", "has failed (COMM_ERROR)", "Connection reset by peer"])
-def test_communication_error_of_one_rank_identifies_a_node_only_if_there_is_no_other(nodes: str, summary: str) -> None:
+@pytest.mark.parametrize(
+    "summary", ["has failed (TIMEOUT)", "has failed (COMM_ERROR)", "Connection reset by peer"]
+)
+def test_communication_error_of_one_rank_identifies_a_node_only_if_there_is_no_other(
+    nodes: str, summary: str
+) -> None:
     cluster = Cluster(nodes)
     cluster.fail(0, 1, RankError(summary=summary, traceback="", origin="nccl", communication=True))
     assert cluster.failures[0].unattributed == (nodes == "ab")
 
 
 NAN = NumericalFault("non-finite", step=121, good_step=100, tensor="model.bias")
-FLIP = NumericalFault("replicas-differ", step=121, good_step=100, tensor="model.bias", rank=2, node="b")
+FLIP = NumericalFault(
+    "replicas-differ", step=121, good_step=100, tensor="model.bias", rank=2, node="b"
+)
 
 
 def report_fault(cluster: Cluster, outcome: FaultOutcome, fault: NumericalFault = NAN) -> None:
@@ -803,7 +881,9 @@ def report_fault(cluster: Cluster, outcome: FaultOutcome, fault: NumericalFault 
     cluster.wait(0.25)
 
 
-def roll_back(cluster: Cluster, outcome: FaultOutcome = "detected", fault: NumericalFault = NAN) -> None:
+def roll_back(
+    cluster: Cluster, outcome: FaultOutcome = "detected", fault: NumericalFault = NAN
+) -> None:
     report_fault(cluster, outcome, fault)
     assert cluster.world.status == "paused"
     cluster.stop_others()
@@ -897,9 +977,17 @@ def test_recurring_nan_fails_the_run_unless_a_node_is_unhealthy_or_lost(check: s
         cluster.alive.remove("b")
     cluster.wait(20)
     if check != "passes":
-        assert (cluster.end, cluster.layout, cluster.world.numerical_checks.replay) == (None, "aacc", NAN)
+        assert (cluster.end, cluster.layout, cluster.world.numerical_checks.replay) == (
+            None,
+            "aacc",
+            NAN,
+        )
     else:
-        assert (cluster.end.outcome, cluster.end.numerical_fault, cluster.failures) == ("failed", NAN, [])
+        assert (cluster.end.outcome, cluster.end.numerical_fault, cluster.failures) == (
+            "failed",
+            NAN,
+            [],
+        )
 
 
 @pytest.mark.parametrize("kind", ["non-finite", "replicas-differ"])

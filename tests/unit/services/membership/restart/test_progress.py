@@ -1,4 +1,6 @@
-"""Tests for the path of the step and the metrics from the ranks to the status, the charts and Prometheus."""
+"""Tests for the path of the step and the metrics from the ranks to the status, the charts and
+Prometheus.
+"""
 
 from __future__ import annotations
 
@@ -39,22 +41,38 @@ def after(status: Status, *events: Event) -> Status:
 
 def attempt(number: int) -> WorldChanged:
     """Return a membership in which node `b` has rank 0 and node `a` has rank 1."""
-    members = tuple(Member(worker=f"{node}-0", incarnation=number, node=node, pid=1, address="h:1") for node in "ba")
-    return WorldChanged(generation=number, run="r", mode="restart", reason="", status="running", members=members)
+    members = tuple(
+        Member(worker=f"{node}-0", incarnation=number, node=node, pid=1, address="h:1")
+        for node in "ba"
+    )
+    return WorldChanged(
+        generation=number, run="r", mode="restart", reason="", status="running", members=members
+    )
 
 
 def running() -> Status:
-    return after(Status("job"), JobSubmitted(run="r", script="train.py", mode="restart"), attempt(1))
+    return after(
+        Status("job"), JobSubmitted(run="r", script="train.py", mode="restart"), attempt(1)
+    )
 
 
 def reported(status: Status, node: str, incarnation: int = 1, **fields: Any) -> Status:
     rank = WorkerHeartbeat(f"{node}-0", incarnation, 0, 0, 0)
-    return apply_heartbeat(status, NodeHeartbeat(node=node, ranks=(rank,), progress=NodeProgress(**fields)), 0.0)
+    return apply_heartbeat(
+        status, NodeHeartbeat(node=node, ranks=(rank,), progress=NodeProgress(**fields)), 0.0
+    )
 
 
 def test_step_time_excludes_the_first_step_and_covers_slow_steps() -> None:
     rank, step_times = RankProgress(), []
-    for step, at in [(100, 0.0), (101, 500.0), (101, 500.0), (102, 560.0), (102, 560.0), (103, 600.0)]:
+    for step, at in [
+        (100, 0.0),
+        (101, 500.0),
+        (101, 500.0),
+        (102, 560.0),
+        (102, 560.0),
+        (103, 600.0),
+    ]:
         rank.observe_counter(Reading(step, at))
         progress = node_progress([rank])
         assert progress is not None
@@ -74,20 +92,38 @@ def test_rate_is_unknown_when_the_counter_has_decreased() -> None:
 def test_unknown_values_are_not_shown_as_zero() -> None:
     status = reported(running(), "b")
     summary = report(status, 0.0)
-    assert {name: value for name, value in summary["progress"].items() if value is not None} == {"metrics": {}}
+    assert {name: value for name, value in summary["progress"].items() if value is not None} == {
+        "metrics": {}
+    }
     assert ("steps", "unknown") in status_lines.summary_lines(summary)
     assert restart_mode_line(status) == ""
     metrics = MetricSet()
     add_job(metrics, "job", View(status), 0.0)
     names = {family.name for family in metrics}
-    assert not {name for name in names if any(word in name for word in ("steps", "loss", "epoch", "samples"))}
+    assert not {
+        name
+        for name in names
+        if any(word in name for word in ("steps", "loss", "epoch", "samples"))
+    }
     assert "reknit_step" not in names
 
 
 def test_each_metric_comes_from_the_lowest_rank_that_logs_it() -> None:
-    status = reported(running(), "b", step=9, step_seconds=0.25, snapshot_step=8, metrics={"loss": LoggedValue(1.0)})
-    status = reported(status, "a", step=10, metrics={"loss": LoggedValue(2.0), "accuracy": LoggedValue(0.5)})
-    assert restart_mode_line(status) == "step 9  loss 1  accuracy 0.5  250 ms per step  snapshot of step 8"
+    status = reported(
+        running(),
+        "b",
+        step=9,
+        step_seconds=0.25,
+        snapshot_step=8,
+        metrics={"loss": LoggedValue(1.0)},
+    )
+    status = reported(
+        status, "a", step=10, metrics={"loss": LoggedValue(2.0), "accuracy": LoggedValue(0.5)}
+    )
+    assert (
+        restart_mode_line(status)
+        == "step 9  loss 1  accuracy 0.5  250 ms per step  snapshot of step 8"
+    )
 
 
 def test_step_decreases_at_a_restore_and_ignores_the_previous_attempt() -> None:
@@ -99,7 +135,9 @@ def test_step_decreases_at_a_restore_and_ignores_the_previous_attempt() -> None:
 
 
 def test_non_finite_loss_is_named_and_is_valid_json() -> None:
-    summary = report(reported(running(), "b", step=3, metrics={"loss": LoggedValue(math.nan, 2)}), 0.0)
+    summary = report(
+        reported(running(), "b", step=3, metrics={"loss": LoggedValue(math.nan, 2)}), 0.0
+    )
     json.dumps(summary, allow_nan=False)
     assert ("steps", "3  loss not finite") in status_lines.summary_lines(summary)
 
@@ -107,7 +145,9 @@ def test_non_finite_loss_is_named_and_is_valid_json() -> None:
 def test_curve_gets_one_point_for_a_value_that_several_heartbeats_repeat() -> None:
     history, before = History(), NodeProgress()
     for step in (10, 20, 30):
-        now = NodeProgress(step=step, metrics={"loss": LoggedValue(1.0, step), "val_loss": LoggedValue(2.0, 5)})
+        now = NodeProgress(
+            step=step, metrics={"loss": LoggedValue(1.0, step), "val_loss": LoggedValue(2.0, 5)}
+        )
         history, before = history.with_progress(before, now, float(step)), now
     assert [point.step for point in history.loss[0]] == [10, 20, 30]
     assert [point.step for point in history.logged["val_loss"][0]] == [5]

@@ -17,16 +17,22 @@ from support.simulation.elastic_job import ElasticJob
 
 
 def propose(job: ElasticJob, remedy: str, target: str) -> None:
-    job.service.publish(Alert("alert", target, "raised", "warning", "a reason", remedy=remedy, target=target))
+    job.service.publish(
+        Alert("alert", target, "raised", "warning", "a reason", remedy=remedy, target=target)
+    )
 
 
 def restrict(job: ElasticJob, *sizes: int) -> None:
-    job.service.publish(UsableSizesReported("r", job.world.generation, "batch", UsableSizes(sizes, "a reason")))
+    job.service.publish(
+        UsableSizesReported("r", job.world.generation, "batch", UsableSizes(sizes, "a reason"))
+    )
 
 
 @pytest.mark.parametrize(("remedy", "target"), [("drain", "b"), ("replace", "b-0"), ("scale", "1")])
 @pytest.mark.parametrize(("uses_state", "acts"), [(True, True), (True, False), (False, True)])
-def test_remedy_needs_state_and_the_setting(remedy: str, target: str, uses_state: bool, acts: bool) -> None:
+def test_remedy_needs_state_and_the_setting(
+    remedy: str, target: str, uses_state: bool, acts: bool
+) -> None:
     settings = {"predict_failures": "act", "autoscale": "act,cost"} if acts else {}
     job = ElasticJob("ab", uses_state=uses_state, **settings)
     job.run(5)

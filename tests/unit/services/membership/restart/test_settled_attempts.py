@@ -1,4 +1,6 @@
-"""Tests that the membership service recovers the same state without the settled attempts of a long run."""
+"""Tests that the membership service recovers the same state without the settled attempts of a long
+run.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,15 @@ import random
 import pytest
 
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
-from reknit.events import AgentLeft, Event, JobRestartRequested, NodeUnhealthy, WorkerExited, WorkerStarted, kind_of
+from reknit.events import (
+    AgentLeft,
+    Event,
+    JobRestartRequested,
+    NodeUnhealthy,
+    WorkerExited,
+    WorkerStarted,
+    kind_of,
+)
 from reknit.events.settled_attempts import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
@@ -46,7 +56,9 @@ class Job(Cluster):
         cut = find_cut(self.log)
         assert cut is not None
         kinds = ((kind_of(item.event), item) for item in self.log)
-        return [item for kind, item in kinds if kind not in ATTEMPT_KINDS or cut.keeps(kind, item.seq)]
+        return [
+            item for kind, item in kinds if kind not in ATTEMPT_KINDS or cut.keeps(kind, item.seq)
+        ]
 
 
 def recovered(log: list[ReducerInput]) -> tuple[object, ...]:
@@ -54,7 +66,8 @@ def recovered(log: list[ReducerInput]) -> tuple[object, ...]:
     for item in log:
         state = decide(state, item).state
     known = state.log_state
-    # A node has passed its health check before any later attempt, and the steps of a settled failure were exceeded.
+    # A node has passed its health check before any later attempt, and the steps of a settled
+    # failure were exceeded.
     attempts = dataclasses.replace(known.attempts, blamed={}, last_steps=None)
     return attempts, known.restarts, known.generation, known.world_seq, known.nodes
 
@@ -89,7 +102,11 @@ def test_old_spare_stays_ready_although_it_was_once_lost_and_unhealthy() -> None
     status = Status("j")
     for item in job.abridged():
         status = apply_event(status, item.event, item.now)
-    assert (status.nodes["c"].up, status.nodes["c"].unhealthy, status.workers["c-1"].state) == (True, None, "spare")
+    assert (status.nodes["c"].up, status.nodes["c"].unhealthy, status.workers["c-1"].state) == (
+        True,
+        None,
+        "spare",
+    )
 
 
 def test_spare_is_not_ready_when_its_process_has_exited_in_the_last_settled_attempt() -> None:

@@ -38,7 +38,9 @@ class Job(Cluster):
     """An elastic job that grows without any delay."""
 
     def __init__(self, nodes: str, **spec: Any) -> None:
-        super().__init__(nodes, **{"min_nodes": 1, "max_nodes": 4, "last_call": 0, "grow_after": 0} | spec)
+        super().__init__(
+            nodes, **{"min_nodes": 1, "max_nodes": 4, "last_call": 0, "grow_after": 0} | spec
+        )
 
     def report(self, *sizes: int, source: str = "batch", temporary: bool = False) -> None:
         usable = UsableSizes(sizes, f"of the {source}", temporary) if sizes else None
@@ -80,15 +82,26 @@ def test_selection_matches_exhaustive_search_when_nodes_differ() -> None:
         counts = {f"n{index}": rng.choice([1, 2, 4]) for index in range(rng.randint(1, 6))}
         permitted = tuple(sorted(rng.sample(range(1, 7), 3)))
         usable = tuple(sorted(rng.sample(range(1, 13), 3)))
-        limits = SizeLimits(reports=(UsableSizesReported("r", 0, "batch", UsableSizes(usable, "")),))
-        selected = select(LogState(spec=JobSubmitted(run="r", script="", node_counts=permitted)), counts, limits)
-        sums = {sum(subset) for number in permitted for subset in itertools.combinations(counts.values(), number)}
+        limits = SizeLimits(
+            reports=(UsableSizesReported("r", 0, "batch", UsableSizes(usable, "")),)
+        )
+        selected = select(
+            LogState(spec=JobSubmitted(run="r", script="", node_counts=permitted)), counts, limits
+        )
+        sums = {
+            sum(subset)
+            for number in permitted
+            for subset in itertools.combinations(counts.values(), number)
+        }
         possible = sums.intersection(usable)
         assert bool(selected) == bool(possible)
         if selected:
             assert len(selected) in permitted
             assert sum(selected.values()) in possible
-            assert sum(selected.values()) == max(possible) or list(selected) == list(counts)[: len(selected)]
+            assert (
+                sum(selected.values()) == max(possible)
+                or list(selected) == list(counts)[: len(selected)]
+            )
 
 
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -222,7 +235,9 @@ def test_restrictions_survive_the_loss_of_the_event_log() -> None:
 
 @pytest.mark.parametrize("uses_state", [False, True])
 @pytest.mark.parametrize("failure", [(1, VALUE_ERROR), (1, FATAL), (-9, None)])
-def test_job_returns_from_a_failed_size_and_retries_it_later(uses_state: bool, failure: Any) -> None:
+def test_job_returns_from_a_failed_size_and_retries_it_later(
+    uses_state: bool, failure: Any
+) -> None:
     job = Job("ab", max_restarts=0, stop_on_repeat=False)
     if uses_state:
         job.train()
@@ -300,7 +315,9 @@ def test_size_that_failed_on_a_new_node_is_tried_once_with_another_node() -> Non
 
 
 @pytest.mark.parametrize(("worked", "waits"), [(0, True), (20, False)])
-def test_script_that_always_fails_after_the_loss_of_a_node_ends_the_run(worked: int, waits: bool) -> None:
+def test_script_that_always_fails_after_the_loss_of_a_node_ends_the_run(
+    worked: int, waits: bool
+) -> None:
     job = Job("abc", max_restarts=1, stop_on_repeat=False, join_timeout=10)
     job.lose("c")
     job.worked = worked

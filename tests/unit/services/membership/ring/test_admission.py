@@ -11,7 +11,9 @@ from support.membership.fake_cluster import FakeCluster, FakeService
 
 
 def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    """Start a ring with committed steps in which joining workers sync only when the test calls `caught_up`."""
+    """Start a ring with committed steps in which joining workers sync only when the test calls
+    `caught_up`.
+    """
     cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
     for worker in workers:
         cluster.register(worker)
@@ -43,7 +45,10 @@ def test_joining_worker_is_admitted_only_after_catching_up() -> None:
         lambda cluster: cluster.node_left("c"),
         lambda cluster: (cluster.leaving("c-0"), cluster.idle("c-0")),
         lambda cluster: cluster.exited("c-0", code=0, expected=True),
-        lambda cluster: (cluster.kill("c-0", silent=True), cluster.disconnect(cluster.workers["c-0"].client_id)),
+        lambda cluster: (
+            cluster.kill("c-0", silent=True),
+            cluster.disconnect(cluster.workers["c-0"].client_id),
+        ),
     ],
 )
 def test_exit_of_syncing_worker_causes_no_change(end: Callable[[FakeCluster], object]) -> None:
@@ -87,7 +92,9 @@ def test_workers_that_catch_up_in_succession_are_admitted_together() -> None:
     for i, name in enumerate(("d-0", "b-0", "c-0")):
         cluster.later(0.4 * i, lambda name=name: cluster.caught_up(name))
     cluster.run(5.0)
-    assert [sorted(m.worker for m in w.members) for w in cluster.worlds[1:]] == [["a-0", "b-0", "c-0", "d-0"]]
+    assert [sorted(m.worker for m in w.members) for w in cluster.worlds[1:]] == [
+        ["a-0", "b-0", "c-0", "d-0"]
+    ]
 
 
 def test_slow_syncing_worker_delays_others_by_at_most_one_second() -> None:
@@ -187,7 +194,9 @@ def test_workers_above_maximum_are_admitted_as_spares() -> None:
     assert cluster.members == ["c-0", "b-0"]
 
 
-@pytest.mark.parametrize("end", [lambda cluster: cluster.stop(), lambda cluster: cluster.finished("a-0", 10)])
+@pytest.mark.parametrize(
+    "end", [lambda cluster: cluster.stop(), lambda cluster: cluster.finished("a-0", 10)]
+)
 def test_no_worker_is_admitted_while_run_is_ending(end: Callable[[FakeCluster], object]) -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")

@@ -1,4 +1,6 @@
-"""Tests for which workers continue the run when members fail or leave while joining workers are syncing."""
+"""Tests for which workers continue the run when members fail or leave while joining workers are
+syncing.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,9 @@ from support.membership.fake_cluster import FakeCluster
 
 
 def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    """Start a ring with committed steps in which joining workers sync only when the test calls `caught_up`."""
+    """Start a ring with committed steps in which joining workers sync only when the test calls
+    `caught_up`.
+    """
     cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
     for worker in workers:
         cluster.register(worker)
@@ -46,7 +50,9 @@ def test_syncing_worker_is_admitted_to_avoid_pause() -> None:
 
 @pytest.mark.parametrize("had_caught_up", [False, True])
 @pytest.mark.parametrize("comes_back", [False, True])
-def test_waiting_workers_form_ring_when_all_members_are_lost(had_caught_up: bool, comes_back: bool) -> None:
+def test_waiting_workers_form_ring_when_all_members_are_lost(
+    had_caught_up: bool, comes_back: bool
+) -> None:
     cluster = ring_of("a-0")
     cluster.register("c-0")
     cluster.run(1.0)
@@ -71,7 +77,9 @@ def test_waiting_workers_form_ring_when_all_members_are_lost(had_caught_up: bool
         assert cluster.worlds[1].reason.endswith("c-0 has the latest state; 1 worker starts")
         return
     current = {
-        name for name, w in cluster.services[0].view.log_state.workers.items() if w.current and name in cluster.members
+        name
+        for name, w in cluster.services[0].view.log_state.workers.items()
+        if w.current and name in cluster.members
     }
     assert current == set(cluster.members)
 
@@ -159,7 +167,9 @@ def waiting(cluster: FakeCluster) -> list[str]:
 
 @pytest.mark.parametrize("agent", ["gone before", "gone after", "silent"])
 def test_registration_sent_just_before_death_does_not_stay_pending(agent: str) -> None:
-    """The node was killed, so no agent reports the exit, and the disconnect arrives before the registration."""
+    """The node was killed, so no agent reports the exit, and the disconnect arrives before the
+    registration.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     proc = cluster.workers["c-0"]
     cluster.kill("c-0", silent=True)

@@ -1,4 +1,6 @@
-"""Tests that run configurations are compared field by field and that the first difference is reported."""
+"""Tests that run configurations are compared field by field and that the first difference is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +39,17 @@ ROWS: list[tuple[dict[str, Any], str]] = [
     ({"seed": 0, "slots": 1}, "slots differs: the job has 8, this worker has 1"),
     (
         {"parameters": ("fc.weight float32 33x4", *JOB.parameters[1:])},
-        "tensor 0 differs: the job has 'fc.weight float32 32x4', this worker has 'fc.weight float32 33x4'",
+        (
+            "tensor 0 differs: the job has 'fc.weight float32 32x4', this worker has 'fc.weight "
+            "float32 33x4'"
+        ),
     ),
     (
         {"parameters": JOB.parameters[:2]},
-        "tensor 2 is missing: the job tracks 'bn.mean float32 32', but this worker tracks only 2 tensors",
+        (
+            "tensor 2 is missing: the job tracks 'bn.mean float32 32', but this worker tracks only 2 "
+            "tensors"
+        ),
     ),
     (
         {"parameters": (*JOB.parameters, "x int64 1")},
@@ -51,7 +59,10 @@ ROWS: list[tuple[dict[str, Any], str]] = [
         {"numerics": {"torch": "2.13.0", "threads": "2"}},
         "numerics.threads differs: the job has 1, this worker has 2",
     ),
-    ({"numerics": {"torch": "2.13.0"}}, "numerics.threads differs: the job has 1, this worker has nothing"),
+    (
+        {"numerics": {"torch": "2.13.0"}},
+        "numerics.threads differs: the job has 1, this worker has nothing",
+    ),
     (
         {"numerics": {**JOB.numerics, "isa": "avx2"}},
         "numerics.isa differs: the job has nothing, this worker has avx2",
@@ -71,14 +82,22 @@ def test_first_difference_is_reported(changes: dict[str, Any], expected: str) ->
 
 
 @pytest.mark.parametrize(("changes", "expected"), ROWS)
-def test_numerics_differences_are_separate_from_incompatibilities(changes: dict[str, Any], expected: str) -> None:
+def test_numerics_differences_are_separate_from_incompatibilities(
+    changes: dict[str, Any], expected: str
+) -> None:
     worker = msgspec.structs.replace(JOB, **changes)
     bits = expected.startswith(("numerics.", "this machine"))
     assert configuration_difference(JOB, worker) == ("" if bits else expected)
     assert numerics_difference(JOB, worker) == (expected if bits else "")
 
 
-ON_GPU = {"device": "cuda", "device_model": "A100", "machine": "x86_64", "cpu_capability": "AVX2", "torch": "2.13.0"}
+ON_GPU = {
+    "device": "cuda",
+    "device_model": "A100",
+    "machine": "x86_64",
+    "cpu_capability": "AVX2",
+    "torch": "2.13.0",
+}
 
 
 @pytest.mark.parametrize(
@@ -97,7 +116,9 @@ def test_hardware_may_differ_only_when_kernels_are_nondeterministic(
     deterministic: tuple[bool, bool], changes: dict[str, str], forbidden: str
 ) -> None:
     job = msgspec.structs.replace(JOB, numerics=ON_GPU, deterministic_kernels=deterministic[0])
-    worker = msgspec.structs.replace(JOB, numerics=ON_GPU | changes, deterministic_kernels=deterministic[1])
+    worker = msgspec.structs.replace(
+        JOB, numerics=ON_GPU | changes, deterministic_kernels=deterministic[1]
+    )
     assert configuration_difference(job, worker) == ""
     assert forbidden_numerics_difference(job, worker).partition(" ")[0] == forbidden
     assert numerics_difference(job, worker), "the run must be marked as not bitwise reproducible"
@@ -105,5 +126,10 @@ def test_hardware_may_differ_only_when_kernels_are_nondeterministic(
 
 @pytest.mark.parametrize("verify", [True, False])
 def test_device_type_must_match_when_weights_are_compared(verify: bool) -> None:
-    job, worker = (msgspec.structs.replace(JOB, numerics={"device": kind}, verify=verify) for kind in ("cuda", "cpu"))
-    assert ("the job has cuda, this worker has cpu" in configuration_difference(job, worker)) == verify
+    job, worker = (
+        msgspec.structs.replace(JOB, numerics={"device": kind}, verify=verify)
+        for kind in ("cuda", "cpu")
+    )
+    assert (
+        "the job has cuda, this worker has cpu" in configuration_difference(job, worker)
+    ) == verify

@@ -1,6 +1,7 @@
 """Tests for rejecting workers whose dataset or script differs from the job's.
 
-Before training starts, the majority defines the expected data. Afterward, the current members define it.
+Before training starts, the majority defines the expected data. Afterward, the current members
+define it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ def content_of(rows: dict[int, int]) -> Content:
     ],
 )
 def test_minority_dataset_is_rejected(data: list[dict[int, int]], out: list[str]) -> None:
-    workers = [Worker(f"w{n}", 1, "a", n, "", content=content_of(rows)) for n, rows in enumerate(data)]
+    workers = [
+        Worker(f"w{n}", 1, "a", n, "", content=content_of(rows)) for n, rows in enumerate(data)
+    ]
     found = minority_datasets(workers)
     assert [worker for worker, _ in found] == out
     assert all("samples 7, 31 of the dataset" in why for why in found.values())
@@ -55,7 +58,9 @@ def cluster_with(**kept: Terms) -> FakeCluster:
 def test_majority_dataset_wins_over_first_worker() -> None:
     cluster = cluster_with(a=terms(SWAPPED), b=terms(ROWS), c=terms(ROWS))
     assert [r.worker for r in cluster.refusals] == ["a-0"]
-    assert "its data or labels differ from those of b-0 in samples 7, 31" in cluster.refusals[0].reason
+    assert (
+        "its data or labels differ from those of b-0 in samples 7, 31" in cluster.refusals[0].reason
+    )
     assert cluster.members == ["b-0", "c-0"]
 
 
@@ -72,12 +77,16 @@ def test_late_worker_is_compared_with_current_members() -> None:
 def test_rejected_member_is_evicted_immediately_and_permanently() -> None:
     cluster = cluster_with(a=terms(ROWS), b=terms(ROWS), c=terms(ROWS))
     cluster.committed(3)
-    cluster.publish(WorkerRefused(worker="b-0", incarnation=1, reason="it computes another gradient"))
+    cluster.publish(
+        WorkerRefused(worker="b-0", incarnation=1, reason="it computes another gradient")
+    )
     cluster.run(0.1)
     assert cluster.members == ["a-0", "c-0"]
     assert not cluster.world.planned, "the current step cannot be finished with the rejected worker"
     cluster.exited("b-0", code=1)
-    assert cluster.services[0].view.log_state.restarts == 0, "the exit of a rejected worker is not a restart"
+    assert cluster.services[0].view.log_state.restarts == 0, (
+        "the exit of a rejected worker is not a restart"
+    )
     cluster.reregister("b-0")
     cluster.run(3.0)
     assert cluster.members == ["a-0", "c-0"]
@@ -94,8 +103,12 @@ def test_rejected_member_is_evicted_immediately_and_permanently() -> None:
         ("d", {}, ""),
     ],
 )
-def test_rejection_names_modified_source_file(node: str, code: dict[str, str], expected: str) -> None:
-    ours = {name: terms(ROWS, **{"train.py": "1", "paths.py": name, "model.py": "1"}) for name in "abc"}
+def test_rejection_names_modified_source_file(
+    node: str, code: dict[str, str], expected: str
+) -> None:
+    ours = {
+        name: terms(ROWS, **{"train.py": "1", "paths.py": name, "model.py": "1"}) for name in "abc"
+    }
     cluster = cluster_with(**ours)
     cluster.committed(3)
     cluster.register(f"{node}-9", node=node, terms=terms(ROWS, **code))
@@ -103,8 +116,12 @@ def test_rejection_names_modified_source_file(node: str, code: dict[str, str], e
     assert [r.reason.split()[0] for r in cluster.refusals] == [expected] * bool(expected)
 
 
-@pytest.mark.parametrize(("resume", "rows", "reports"), [(True, SWAPPED, 1), (True, ROWS, 0), (False, SWAPPED, 0)])
-def test_dataset_change_is_reported_on_resume(resume: bool, rows: dict[int, int], reports: int) -> None:
+@pytest.mark.parametrize(
+    ("resume", "rows", "reports"), [(True, SWAPPED, 1), (True, ROWS, 0), (False, SWAPPED, 0)]
+)
+def test_dataset_change_is_reported_on_resume(
+    resume: bool, rows: dict[int, int], reports: int
+) -> None:
     cluster = cluster_with(a=terms(ROWS))
     cluster.committed(3)
     cluster.stop()

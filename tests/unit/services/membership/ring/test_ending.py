@@ -28,7 +28,11 @@ def test_run_completes_when_all_workers_finish() -> None:
     cluster.finished("b-0", 10)
     cluster.run(0.1)
     assert cluster.end is not None
-    assert (cluster.end.outcome, cluster.end.state_hash, cluster.end.run) == ("completed", "h", "run1")
+    assert (cluster.end.outcome, cluster.end.state_hash, cluster.end.run) == (
+        "completed",
+        "h",
+        "run1",
+    )
     assert (cluster.world.status, cluster.members) == ("finished", ["a-0", "b-0"])
     assert cluster.world.reason == "run completed: 2 workers finished at step 10"
     cluster.exited("a-0", code=0, expected=True)
@@ -41,7 +45,9 @@ def test_worker_that_dies_after_another_finished_is_evicted() -> None:
     cluster.finished("a-0", 10)
     cluster.kill("b-0")
     cluster.run(0.5)
-    assert cluster.members == ["c-0"], "the last worker must not wait for a dead peer in its final round"
+    assert cluster.members == ["c-0"], (
+        "the last worker must not wait for a dead peer in its final round"
+    )
     cluster.finished("c-0", 10)
     cluster.run(0.5)
     assert cluster.end is not None
@@ -49,7 +55,9 @@ def test_worker_that_dies_after_another_finished_is_evicted() -> None:
 
 
 def test_worker_that_finished_in_previous_generation_is_removed() -> None:
-    """The finish event was in flight during the membership change, so the worker will never join the new ring."""
+    """The finish event was in flight during the membership change, so the worker will never join
+    the new ring.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.kill("c-0")
     cluster.run(0.05)
@@ -181,7 +189,11 @@ def test_second_run_resets_state_and_continues_generations() -> None:
     cluster.node("a")
     cluster.register("a-0", 50)
     cluster.run(2.0)
-    assert (cluster.world.run, cluster.world.status, cluster.members) == ("run2", "running", ["a-0"])
+    assert (cluster.world.run, cluster.world.status, cluster.members) == (
+        "run2",
+        "running",
+        ["a-0"],
+    )
     assert cluster.world.generation == last + 1
     assert cluster.world.removed == ()
 
@@ -212,7 +224,11 @@ def test_submission_during_active_run_is_ignored() -> None:
 
 def leasing(cluster: FakeCluster, worker: str, incarnation: int = 1, *, over: bool = False) -> None:
     node = worker.rpartition("-")[0]
-    cluster.publish(WorkerLeasing(worker=worker, incarnation=incarnation, node=node, run="run1", lease="l", over=over))
+    cluster.publish(
+        WorkerLeasing(
+            worker=worker, incarnation=incarnation, node=node, run="run1", lease="l", over=over
+        )
+    )
 
 
 def test_lease_worker_failures_end_run_only_at_restart_limit() -> None:

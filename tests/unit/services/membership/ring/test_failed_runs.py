@@ -24,7 +24,10 @@ def test_failure_before_first_step_is_not_retried() -> None:
     cluster.run(0.5)
     assert cluster.end is not None
     assert (cluster.end.outcome, cluster.end.root_worker) == ("failed", "b-0")
-    assert cluster.end.reason == "b-0: ValueError: boom; not retrying, because the script failed before the first step"
+    assert (
+        cluster.end.reason
+        == "b-0: ValueError: boom; not retrying, because the script failed before the first step"
+    )
 
 
 @pytest.mark.parametrize("code", [1, 2, 127])
@@ -32,10 +35,17 @@ def test_exit_before_registration_fails_run(code: int) -> None:
     cluster = FakeCluster(max_nodes=1, nproc_per_node=2)
     for name in ("a-0", "a-1"):
         cluster.workers[name] = cluster.start(name)
-    cluster.exited("a-0", code=code, stderr_tail="Traceback\n  x\nImportError: no module named y\n", log="/l/a-0.log")
+    cluster.exited(
+        "a-0",
+        code=code,
+        stderr_tail="Traceback\n  x\nImportError: no module named y\n",
+        log="/l/a-0.log",
+    )
     cluster.run(0.5)
     assert cluster.end is not None
-    assert cluster.end.reason.startswith(f"a-0: exit code {code}: ImportError: no module named y (log: /l/a-0.log)")
+    assert cluster.end.reason.startswith(
+        f"a-0: exit code {code}: ImportError: no module named y (log: /l/a-0.log)"
+    )
 
 
 @pytest.mark.parametrize("code", [-9, 75, 143])
@@ -60,9 +70,8 @@ def test_repeated_crash_before_first_step_fails_run() -> None:
             cluster.register("b-0", incarnation)
             cluster.run(1.0)
     assert cluster.end is not None
-    assert (
-        cluster.end.reason
-        == "b-0: signal 11; the same failure occurred after each of 3 restarts, before the first step"
+    assert cluster.end.reason == (
+        "b-0: signal 11; the same failure occurred after each of 3 restarts, before the first step"
     )
 
 
@@ -105,9 +114,9 @@ def test_repeated_exception_at_same_step_fails_run() -> None:
             cluster.register("b-0", attempt)
             cluster.run(1.0)
     assert cluster.end is not None
-    assert (
-        cluster.end.reason
-        == "b-0: ValueError: bad sample; step 5 failed repeatedly, which indicates a problem in the script or its data"
+    assert cluster.end.reason == (
+        "b-0: ValueError: bad sample; step 5 failed repeatedly, which indicates a problem in "
+        "the script or its data"
     )
 
 
@@ -137,13 +146,18 @@ def test_repeated_exit_at_same_step_fails_run() -> None:
 
 
 def test_repeated_divergence_fails_run_with_advice() -> None:
-    """The workers diverge at a different step each time, as when the wall clock decides whether to step."""
+    """The workers diverge at a different step each time, as when the wall clock decides whether to
+    step.
+    """
     cluster = ring_of("a-0", "b-0")
     for attempt in range(2, 6):
         assert cluster.end is None
         for name in ("a-0", "b-0"):
             cluster.failed(
-                name, "reknit.worker.ring.protocol.verification.Diverged: the workers hold different weights", attempt
+                name,
+                "reknit.worker.ring.protocol.verification.Diverged: the workers hold different "
+                "weights",
+                attempt,
             )
         cluster.run(0.5)
         if cluster.end is None:
@@ -170,11 +184,17 @@ def test_exception_reported_after_death_becomes_its_cause() -> None:
     """The refused TCP probe reaches the event log before the worker's own error report."""
     cluster = ring_of("a-0", "b-0")
     proc = cluster.workers["b-0"]
-    cluster.publish(WorkerUnreachable(worker="b-0", incarnation=proc.incarnation, address=proc.address, refused=True))
+    cluster.publish(
+        WorkerUnreachable(
+            worker="b-0", incarnation=proc.incarnation, address=proc.address, refused=True
+        )
+    )
     cluster.failed("b-0", "ValueError: boom", 5)
     cluster.run(0.5)
     log_state = cluster.services[0].view.log_state
-    assert [(f.worker, f.text, f.cause) for f in log_state.failures] == [("b-0", "ValueError: boom", "exception")]
+    assert [(f.worker, f.text, f.cause) for f in log_state.failures] == [
+        ("b-0", "ValueError: boom", "exception")
+    ]
     assert log_state.endings[("b-0", 1)].evidence.detail == "script raised ValueError: boom"
     assert log_state.restarts == 1
 
@@ -268,7 +288,9 @@ def test_run_fails_when_all_nodes_leave_after_errors() -> None:
 
 
 @pytest.mark.parametrize("swept", [True, False])
-def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(swept: bool) -> None:
+def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(
+    swept: bool,
+) -> None:
     cluster = ring_of("a-0", "b-0")
     for name in ("a-0", "b-0"):
         cluster.kill(name)

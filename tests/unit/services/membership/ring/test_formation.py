@@ -34,7 +34,9 @@ def test_ring_starts_after_last_call_timeout(last_call: float) -> None:
     assert cluster.members == ["a-0", "b-0"]
 
 
-@pytest.mark.parametrize("delays", [(0, 5, 25, 26), (0, 0, 0, 0), (0, 2.9, 3.1, 6.2), (0, 0.01, 3.0, 3.0)])
+@pytest.mark.parametrize(
+    "delays", [(0, 5, 25, 26), (0, 0, 0, 0), (0, 2.9, 3.1, 6.2), (0, 0.01, 3.0, 3.0)]
+)
 def test_staggered_nodes_are_all_admitted(delays: tuple[float, ...]) -> None:
     cluster = FakeCluster(min_nodes=2, max_nodes=4, last_call=3.0)
     for name, delay in zip("abcd", delays, strict=True):
@@ -46,7 +48,11 @@ def test_staggered_nodes_are_all_admitted(delays: tuple[float, ...]) -> None:
 
 
 def test_simultaneous_starts_form_one_membership_in_any_order() -> None:
-    for order in (["a-0", "b-0", "c-0", "d-0"], ["d-0", "b-0", "a-0", "c-0"], ["c-0", "d-0", "b-0", "a-0"]):
+    for order in (
+        ["a-0", "b-0", "c-0", "d-0"],
+        ["d-0", "b-0", "a-0", "c-0"],
+        ["c-0", "d-0", "b-0", "a-0"],
+    ):
         cluster = FakeCluster(min_nodes=1, max_nodes=4)
         for name in order:
             cluster.register(name)
@@ -228,7 +234,9 @@ def test_scaling_up_sets_worker_target_for_each_node() -> None:
         cluster.register(name)
     cluster.run(10.0)
     assert list(cluster.roles.values()) == ["active"] * 5
-    assert [w.planned for w in cluster.worlds] == [False, True], "one scaling request must cause one change"
+    assert [w.planned for w in cluster.worlds] == [False, True], (
+        "one scaling request must cause one change"
+    )
 
 
 def test_scaling_down_does_not_change_roles() -> None:
@@ -346,7 +354,9 @@ def test_node_with_killed_agent_is_marked_as_left_and_loses_target() -> None:
 
 @pytest.mark.parametrize("agent_first", [True, False])
 def test_stale_agent_loss_does_not_affect_new_agent(agent_first: bool) -> None:
-    """The service declares the old agent lost just as the node returns, so that event follows the new join."""
+    """The service declares the old agent lost just as the node returns, so that event follows the
+    new join.
+    """
     cluster = FakeCluster(min_nodes=1, max_nodes=2)
     cluster.start_run("a-0", "b-0")
     arrival = next(seq for seq, e, _ in cluster.log if isinstance(e, AgentJoined) and e.node == "b")
@@ -423,7 +433,9 @@ def test_live_agent_without_workers_is_not_marked_as_left() -> None:
 
 
 def test_first_generation_is_first_running_generation() -> None:
-    """`first_generation` survives the loss of all workers, which tells a restart apart from the first start."""
+    """`first_generation` survives the loss of all workers, which tells a restart apart from the
+    first start.
+    """
     cluster = FakeCluster(min_nodes=2, max_nodes=2)
     cluster.register("a-0")
     cluster.run(60.0)

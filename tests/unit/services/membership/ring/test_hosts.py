@@ -1,4 +1,6 @@
-"""Tests for host lists: unlisted nodes are drained, listed counts set worker targets, and ambiguity drains no node."""
+"""Tests for host lists: unlisted nodes are drained, listed counts set worker targets, and ambiguity
+drains no node.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,13 @@ def join(cluster: FakeCluster, text: str, labels: dict[str, str] | None = None) 
     cluster.nodes[name] = True
     cluster.publish(
         AgentJoined(
-            node=name, run=cluster.run_id, host=address or "h", pid=1, nproc=1, client_id=0, labels=labels or {}
+            node=name,
+            run=cluster.run_id,
+            host=address or "h",
+            pid=1,
+            nproc=1,
+            client_id=0,
+            labels=labels or {},
         )
     )
     cluster.register(f"{name}-0", node=name)
@@ -37,7 +45,9 @@ def listed(*lines: str) -> tuple[ListedHost, ...]:
     for line in lines:
         entry, _, address = line.partition("=")
         name, _, slots = entry.partition(":")
-        hosts.append(ListedHost(host=name, slots=int(slots or 0), addresses=(address,) if address else ()))
+        hosts.append(
+            ListedHost(host=name, slots=int(slots or 0), addresses=(address,) if address else ())
+        )
     return tuple(hosts)
 
 
@@ -123,7 +133,9 @@ def test_list_that_matches_no_node_drains_nothing() -> None:
     assert drained(cluster) == []
     join(cluster, "c@10.0.1.8")
     cluster.run(1.0)
-    assert sorted(drained(cluster)) == ["a", "b"], "a listed node is now available to continue the run"
+    assert sorted(drained(cluster)) == ["a", "b"], (
+        "a listed node is now available to continue the run"
+    )
 
 
 def test_listed_counts_set_worker_targets() -> None:
@@ -133,7 +145,9 @@ def test_listed_counts_set_worker_targets() -> None:
     publish_hosts(cluster, "h1:2=10.0.0.1", "h2:5=10.0.0.2")
     assert cluster.targets == {"a": 2, "b": 5}
     publish_hosts(cluster, "h1=10.0.0.1", "h2=10.0.0.2")
-    assert cluster.targets == {"a": 2, "b": 5}, "a list without counts must keep the previous targets"
+    assert cluster.targets == {"a": 2, "b": 5}, (
+        "a list without counts must keep the previous targets"
+    )
 
 
 def test_nodes_on_same_host_share_its_count() -> None:

@@ -52,7 +52,10 @@ def test_eviction_also_admits_waiting_workers() -> None:
     cluster.run(1.0)
     assert len(cluster.worlds) == 2
     assert cluster.members == ["a-0", "c-0", "d-0"]
-    assert cluster.world.reason == "b-0 died: process exited (signal 9); d-0 joined; 3 workers continue"
+    assert (
+        cluster.world.reason
+        == "b-0 died: process exited (signal 9); d-0 joined; 3 workers continue"
+    )
 
 
 def test_repeated_registration_causes_no_change() -> None:
@@ -63,14 +66,19 @@ def test_repeated_registration_causes_no_change() -> None:
     assert not cluster.refusals
     cluster.disconnect(777)
     cluster.run(0.1)
-    assert [d.worker for d in cluster.probes] == ["a-0"], "the service must know the worker's new connection"
+    assert [d.worker for d in cluster.probes] == ["a-0"], (
+        "the service must know the worker's new connection"
+    )
 
 
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
         ({"slots": 4}, "slots differs: the job has 8, this worker has 4"),
-        ({"parameters": ("w float32 5x2",)}, "tensor 0 differs: the job has 'w float32 4x2', this worker has"),
+        (
+            {"parameters": ("w float32 5x2",)},
+            "tensor 0 differs: the job has 'w float32 4x2', this worker has",
+        ),
         ({"numerics": {"t": "2"}}, "numerics.t differs"),
     ],
 )
@@ -96,7 +104,10 @@ def test_duplicate_worker_id_is_rejected(incarnation: int) -> None:
     cluster.reregister("b-0", pid=4711)
     cluster.run(1.0)
     assert cluster.refusals[0].incarnation == incarnation
-    assert f"worker ID b-0 is already in use by pid {first.pid} on b at {first.address}" in cluster.refusals[0].reason
+    assert (
+        f"worker ID b-0 is already in use by pid {first.pid} on b at {first.address}"
+        in cluster.refusals[0].reason
+    )
     assert [m.pid for m in cluster.world.members if m.worker == "b-0"] == [first.pid]
 
 
@@ -107,7 +118,10 @@ def test_duplicate_id_from_different_node_is_rejected_despite_higher_incarnation
     cluster.workers["b-0"] = second
     cluster.reregister("b-0")
     cluster.run(1.0)
-    assert f"worker ID b-0 is already in use by pid {first.pid} on b at {first.address}" in cluster.refusals[0].reason
+    assert (
+        f"worker ID b-0 is already in use by pid {first.pid} on b at {first.address}"
+        in cluster.refusals[0].reason
+    )
     assert [m.pid for m in cluster.world.members if m.worker == "b-0"] == [first.pid]
     assert len(cluster.worlds) == 1
 
@@ -168,7 +182,10 @@ def test_worker_of_different_run_is_rejected() -> None:
     cluster = ring_of("a-0")
     cluster.register("b-0", run="yesterday")
     cluster.run(1.0)
-    assert cluster.refusals[0].reason == "the worker belongs to run yesterday, but the current run is run1"
+    assert (
+        cluster.refusals[0].reason
+        == "the worker belongs to run yesterday, but the current run is run1"
+    )
 
 
 def test_flapping_worker_does_not_evict_others() -> None:
@@ -203,7 +220,10 @@ def test_start_of_new_incarnation_evicts_previous_one() -> None:
 
 
 def test_agent_restart_evicts_all_previous_workers_of_node() -> None:
-    """A launcher is killed with all its processes and started again. The job pauses until the new workers register."""
+    """A launcher is killed with all its processes and started again.
+
+    The job pauses until the new workers register.
+    """
     cluster = ring_of("a-0", "a-1")
     for worker in ("a-0", "a-1"):
         cluster.workers[worker].sends_heartbeats = False
@@ -242,13 +262,17 @@ def test_relaxed_numerics_admit_mismatched_worker_and_report_it_once() -> None:
 def test_different_gpu_model_is_admitted_and_reported_when_kernels_are_nondeterministic() -> None:
     cluster = FakeCluster(min_nodes=1, max_nodes=8, last_call=0.5)
     for worker, model in (("a-0", "A100"), ("b-0", "H100")):
-        terms = msgspec.structs.replace(TERMS, numerics={"device_model": model}, deterministic_kernels=False)
+        terms = msgspec.structs.replace(
+            TERMS, numerics={"device_model": model}, deterministic_kernels=False
+        )
         cluster.register(worker, terms=terms)
     cluster.run(2.0)
     assert cluster.members == ["a-0", "b-0"]
     (event,) = inexact(cluster)
     assert event.worker == "b-0"
-    assert event.difference == "numerics.device_model differs: the job has A100, this worker has H100"
+    assert (
+        event.difference == "numerics.device_model differs: the job has A100, this worker has H100"
+    )
     assert not cluster.refusals
 
 

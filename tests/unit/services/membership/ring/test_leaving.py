@@ -54,7 +54,9 @@ def test_exit_of_leaving_worker_is_expected_with_any_code() -> None:
 
 
 def test_only_worker_with_state_saves_it_before_leaving() -> None:
-    """The state source died before the joining worker was admitted, so the job runs below the minimum to save."""
+    """The state source died before the joining worker was admitted, so the job runs below the
+    minimum to save.
+    """
     cluster = ring_of("a-0", "b-0", min_nodes=2)
     cluster.kill("b-0")
     cluster.run(0.5)
@@ -98,7 +100,9 @@ def test_drained_worker_is_admitted_after_restart() -> None:
     cluster.workers["c-0"] = proc
     cluster.drain("c-0")
     cluster.run(1.0)
-    cluster.publish(WorkerExited(worker="c-0", incarnation=1, node="c", pid=proc.pid, code=0, expected=True))
+    cluster.publish(
+        WorkerExited(worker="c-0", incarnation=1, node="c", pid=proc.pid, code=0, expected=True)
+    )
     cluster.register("c-0", 2)
     cluster.run(1.0)
     assert "c-0" in cluster.members
@@ -148,7 +152,9 @@ def test_new_agent_clears_drain_of_previous_agent() -> None:
 
 def test_late_leave_of_previous_agent_is_ignored() -> None:
     cluster = ring_of("a-0", "b-0")
-    before = next(seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b")
+    before = next(
+        seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b"
+    )
     cluster.node("b")
     cluster.register("b-0", 2)
     cluster.run(2.0)
@@ -164,18 +170,27 @@ def test_late_leave_of_previous_agent_is_ignored() -> None:
 
 def test_subreaper_report_evicts_all_workers_of_node() -> None:
     cluster = ring_of("a-0", "b-0", "b-1", "c-0")
-    arrival = next(seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b")
+    arrival = next(
+        seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b"
+    )
     before = len(cluster.worlds)
-    cluster.publish(AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival - 1, swept=True))
+    cluster.publish(
+        AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival - 1, swept=True)
+    )
     cluster.run(1.0)
     assert len(cluster.worlds) == before  # The report was about a previous agent.
     for name in ("b-0", "b-1"):
         cluster.kill(name, silent=True)
     cluster.nodes["b"] = False
-    cluster.publish(AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival, swept=True))
+    cluster.publish(
+        AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival, swept=True)
+    )
     assert cluster.until(lambda: cluster.members == ["a-0", "c-0"]) < SOON
     assert len(cluster.worlds) == before + 1
-    assert {(e.about, e.source) for e in cluster.world.evidence} == {("b-0", "dying"), ("b-1", "dying")}
+    assert {(e.about, e.source) for e in cluster.world.evidence} == {
+        ("b-0", "dying"),
+        ("b-1", "dying"),
+    }
     assert "remaining processes on node b were killed" in cluster.world.reason
     assert cluster.services[0].view.log_state.nodes["b"].left
 

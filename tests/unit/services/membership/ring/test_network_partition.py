@@ -1,4 +1,6 @@
-"""Tests for partitions in which all workers reach the broker but no ring order avoids the failed links."""
+"""Tests for partitions in which all workers reach the broker but no ring order avoids the failed
+links.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import Member, NodeQuarantined
-from reknit.services.membership.ring.ring_order import MAX_TRIES, TRIES, order_without, surviving_partition
+from reknit.services.membership.ring.ring_order import (
+    MAX_TRIES,
+    TRIES,
+    order_without,
+    surviving_partition,
+)
 from reknit.services.membership.state import Link, LinkHistory, Worker, ring_links
 from support.membership.fake_cluster import FakeCluster
 
@@ -30,14 +37,18 @@ def ring_of(*workers: str, min_nodes: int = 1) -> FakeCluster:
 
 
 def play(cluster: FakeCluster, bad: Collection[Link], seconds: float) -> None:
-    """Simulate each new ring: workers report the links in `bad` as failed, or commit a step if none is used."""
+    """Simulate each new ring: workers report the links in `bad` as failed, or commit a step if none
+    is used.
+    """
     tried, end = -1, cluster.now + seconds
     while cluster.now < end:
         if cluster.world.generation != tried and cluster.world.status == "running":
             tried = cluster.world.generation
             failed = ring_links(cluster.world.members) & set(bad)
             for a, b in sorted(failed):
-                cluster.later(1.5, lambda a=a, b=b, g=tried: cluster.broken(a, b, g, "no answer", unmade=True))
+                cluster.later(
+                    1.5, lambda a=a, b=b, g=tried: cluster.broken(a, b, g, "no answer", unmade=True)
+                )
             if not failed:
                 cluster.committed(1000 + tried)
         cluster.run(0.05)
@@ -51,7 +62,10 @@ def test_half_with_oldest_worker_continues_after_even_split() -> None:
     assert cluster.world.partitioned == cluster.world.removed == ("c-0", "d-0")
     assert "network partition: c-0 and d-0 are evicted" in cluster.world.reason
     assert {e.about for e in cluster.world.evidence} == {"c-0", "d-0"}
-    assert all(e.detail.startswith(("cannot connect to", "unreachable from")) for e in cluster.world.evidence)
+    assert all(
+        e.detail.startswith(("cannot connect to", "unreachable from"))
+        for e in cluster.world.evidence
+    )
     assert cluster.world.restarts == 0
     assert TRIES < len(cluster.worlds) <= MAX_TRIES
 
@@ -70,7 +84,9 @@ FLAKY_LINKS = [[], [("a-0", "b-0")], [("c-0", "d-0")], [("a-0", "b-0"), ("c-0", 
 @pytest.mark.parametrize("order", ["abcd", "acbd", "abdc"])
 @pytest.mark.slow
 def test_partition_is_resolved_despite_earlier_link_failures(order: str, flaky: list[Link]) -> None:
-    """A link that broke occasionally is still usable, so a connected half survives and not just one worker."""
+    """A link that broke occasionally is still usable, so a connected half survives and not just one
+    worker.
+    """
     cluster = ring_of(*(f"{name}-0" for name in order))
     for a, b in flaky * 2:
         cluster.broken(a, b)
@@ -157,7 +173,8 @@ def test_short_partition_causes_no_eviction() -> None:
 def test_committed_step_resets_reconnect_attempts() -> None:
     cluster = ring_of("a-0", "b-0", "c-0", "d-0")
     bad = cut(["a-0", "b-0"], ["c-0", "d-0"])
-    for _ in range(3):  # Each round takes two or three attempts, which would exceed the limit in total.
+    # Each round takes two or three attempts, which would exceed the limit in total.
+    for _ in range(3):
         cluster.broken("b-0", "c-0")
         play(cluster, bad, 5.0)
         cluster.run(4.0)
@@ -212,7 +229,9 @@ def test_worker_that_repeatedly_splits_ring_is_evicted_sooner_and_backs_off() ->
     assert rejoin_times[3:] == sorted(rejoin_times[3:])
     assert 4.0 < rejoin_times[3] < 7.0
     assert 18.0 < rejoin_times[5] < 22.0
-    assert [e.cause for _, e, _ in cluster.log if isinstance(e, NodeQuarantined)] == ["flapping"] * 3
+    assert [e.cause for _, e, _ in cluster.log if isinstance(e, NodeQuarantined)] == [
+        "flapping"
+    ] * 3
     play(cluster, (), 5.0)
     cluster.broken("a-0", "b-0")
     play(cluster, bad, 3.0)
@@ -244,7 +263,9 @@ def test_large_partition_is_resolved_in_bounded_attempts() -> None:
 
 def members(names: str, spares: str = "") -> tuple[Member, ...]:
     return tuple(
-        Worker(worker=n, incarnation=1, node=n, pid=1, address=n).member("spare" if n in spares else "active")
+        Worker(worker=n, incarnation=1, node=n, pid=1, address=n).member(
+            "spare" if n in spares else "active"
+        )
         for n in names + spares
     )
 
@@ -258,7 +279,9 @@ def order_exists(names: str, spares: str, bad: Collection[Link]) -> bool:
     )
 
 
-pairs = st.tuples(st.sampled_from("abcdef"), st.sampled_from("abcdef")).filter(lambda p: p[0] != p[1])
+pairs = st.tuples(st.sampled_from("abcdef"), st.sampled_from("abcdef")).filter(
+    lambda p: p[0] != p[1]
+)
 
 
 @given(st.integers(1, 6), st.integers(0, 2), st.sets(pairs, max_size=24))
@@ -275,7 +298,12 @@ def test_ring_order_is_found_whenever_one_exists(size: int, spares: int, bad: se
         assert found == members(names, waiting), "the order must not change without a bad link"
 
 
-@given(st.sets(pairs, max_size=30), st.sets(pairs, max_size=30), st.integers(0, 12), st.sets(st.sampled_from("abcdef")))
+@given(
+    st.sets(pairs, max_size=30),
+    st.sets(pairs, max_size=30),
+    st.integers(0, 12),
+    st.sets(st.sampled_from("abcdef")),
+)
 def test_surviving_partition_is_connected_and_has_state(
     unmade: set[Link], made: set[Link], tries: int, current: set[str]
 ) -> None:
@@ -284,15 +312,24 @@ def test_surviving_partition_is_connected_and_has_state(
         m.worker: Worker(m.worker, 1, m.node, 1, m.address, seq=i, current=m.worker in current)
         for i, m in enumerate(all_members)
     }
-    stay = surviving_partition(all_members, LinkHistory(frozenset(unmade), frozenset(made - unmade)), tries, workers)
+    stay = surviving_partition(
+        all_members, LinkHistory(frozenset(unmade), frozenset(made - unmade)), tries, workers
+    )
     assert stay
     assert [m for m in all_members if m in stay] == list(stay)
-    # A worker can be evicted after fewer tries if every order of the ring contains a link that has failed.
-    if not tries or not unmade or (tries < TRIES and order_without(all_members, unmade) is not None):
+    # A worker can be evicted after fewer tries if every order of the ring contains a link that has
+    # failed.
+    if (
+        not tries
+        or not unmade
+        or (tries < TRIES and order_without(all_members, unmade) is not None)
+    ):
         assert stay == all_members
     if stay != all_members:
         assert order_without(stay, unmade) is not None
-        assert not current or current & {m.worker for m in stay}, "no surviving worker has the training state"
+        assert not current or current & {m.worker for m in stay}, (
+            "no surviving worker has the training state"
+        )
 
 
 @pytest.mark.parametrize("size", [100, 1000])

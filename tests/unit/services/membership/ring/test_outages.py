@@ -1,4 +1,6 @@
-"""Tests for how long a ring mode job retries, waits for nodes, and insists on its final checkpoint."""
+"""Tests for how long a ring mode job retries, waits for nodes, and insists on its final
+checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ def ring_after(worked: float, **spec: object) -> FakeCluster:
     cluster = FakeCluster(min_nodes=1, max_nodes=1, nproc_per_node=len(WORKERS), **spec)
     cluster.start_run(*WORKERS)
     cluster.publish(
-        StepsCommitted(run=cluster.run_id, first=0, last=3, generation=1, ranges=(), slots=8, seconds=worked)
+        StepsCommitted(
+            run=cluster.run_id, first=0, last=3, generation=1, ranges=(), slots=8, seconds=worked
+        )
     )
     return cluster
 
@@ -40,7 +44,9 @@ def fail_for(cluster: FakeCluster, seconds: float, step: int) -> None:
 @pytest.mark.parametrize("spec", [{}, {"max_restarts": 3, "stop_on_repeat": False}])
 @pytest.mark.parametrize(("worked", "outage"), [(3.0, 8.0), (60.0, 60.0)])
 @pytest.mark.parametrize("step", FAILING_STEPS)
-def test_job_outlasts_outage_of_data_source(step: int, worked: float, outage: float, spec: dict[str, object]) -> None:
+def test_job_outlasts_outage_of_data_source(
+    step: int, worked: float, outage: float, spec: dict[str, object]
+) -> None:
     cluster = ring_after(worked, **spec)
     fail_for(cluster, outage, step)
     assert (cluster.end, cluster.world.status) == (None, "running")
@@ -51,18 +57,26 @@ def test_job_outlasts_outage_of_data_source(step: int, worked: float, outage: fl
 
 @pytest.mark.parametrize(("worked", "limit"), [(0.1, 2.0), (3.0, 40.0)])
 @pytest.mark.parametrize("step", FAILING_STEPS)
-def test_retries_end_sooner_when_run_has_worked_less(step: int, worked: float, limit: float) -> None:
+def test_retries_end_sooner_when_run_has_worked_less(
+    step: int, worked: float, limit: float
+) -> None:
     cluster = ring_after(worked)
     fail_for(cluster, limit, step)
     assert cluster.end is not None
     assert cluster.end.outcome == "failed"
 
 
-def test_attempt_counts_as_restart_when_more_workers_fail_than_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attempt_counts_as_restart_when_more_workers_fail_than_are_remembered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(event_handlers, "_KEPT_FAILURES", 2)
     cluster = ring_after(60.0)
     for worker in WORKERS:
-        cluster.publish(WorkerFailed(worker=worker, incarnation=1, error="OSError: no data", traceback="", step=5))
+        cluster.publish(
+            WorkerFailed(
+                worker=worker, incarnation=1, error="OSError: no data", traceback="", step=5
+            )
+        )
     for worker in WORKERS:
         cluster.exited(worker, code=1, last_step=5)
     assert cluster.replay().log_state.restarts == 1
@@ -88,7 +102,9 @@ def test_job_stops_gracefully_when_nodes_are_missing(has_started: bool) -> None:
 
 
 @pytest.mark.parametrize(("timeout", "nodes"), [(0.0, "a"), (5.0, "ab"), (5.0, "")])
-def test_job_keeps_waiting_without_limit_or_while_starting_or_interrupted(timeout: float, nodes: str) -> None:
+def test_job_keeps_waiting_without_limit_or_while_starting_or_interrupted(
+    timeout: float, nodes: str
+) -> None:
     cluster = FakeCluster(min_nodes=2, max_nodes=2, join_timeout=timeout)
     for node in nodes:
         cluster.start(f"{node}-0")
@@ -96,14 +112,18 @@ def test_job_keeps_waiting_without_limit_or_while_starting_or_interrupted(timeou
     assert cluster.replay().log_state.stop is None
 
 
-@pytest.mark.parametrize(("errors", "outcome"), [(("unknown", None), "completed"), (("unknown", "full"), "failed")])
+@pytest.mark.parametrize(
+    ("errors", "outcome"), [(("unknown", None), "completed"), (("unknown", "full"), "failed")]
+)
 def test_run_completes_only_when_a_worker_confirms_final_checkpoint(
     errors: tuple[str | None, ...], outcome: str
 ) -> None:
     cluster = FakeCluster(min_nodes=1, max_nodes=2)
     cluster.start_run("a-0", "b-0")
     for worker, error in zip(("a-0", "b-0"), errors, strict=True):
-        cluster.publish(WorkerFinished(worker=worker, incarnation=1, generation=1, step=9, save_error=error))
+        cluster.publish(
+            WorkerFinished(worker=worker, incarnation=1, generation=1, step=9, save_error=error)
+        )
         cluster.run(1.0)
     assert cluster.end is not None
     assert cluster.end.outcome == outcome

@@ -108,7 +108,9 @@ def finishes() -> FakeCluster:
     return cluster
 
 
-@pytest.mark.parametrize("play", [all_workers_lost, resumes, pauses, dies, killed_while_leaving, breaks, finishes])
+@pytest.mark.parametrize(
+    "play", [all_workers_lost, resumes, pauses, dies, killed_while_leaving, breaks, finishes]
+)
 def test_change_is_unplanned_after_failure_or_pause(play: Callable[[], FakeCluster]) -> None:
     assert not play().world.planned
 

@@ -27,13 +27,16 @@ BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
 
 
 @pytest.mark.parametrize(
-    ("flaps", "seconds"), [(0, 0), (1, 0), (3, 0), (4, 5), (5, 10), (6, 20), (7, 40), (8, 60), (9, 60), (10_000, 60)]
+    ("flaps", "seconds"),
+    [(0, 0), (1, 0), (3, 0), (4, 5), (5, 10), (6, 20), (7, 40), (8, 60), (9, 60), (10_000, 60)],
 )
 def test_backoff_doubles_up_to_limit(flaps: int, seconds: float) -> None:
     assert backoff_seconds(flaps) == seconds
 
 
-@pytest.mark.parametrize(("number", "seconds"), [(1, 60), (2, 120), (3, 240), (6, 1920), (7, 3600), (10_000, 3600)])
+@pytest.mark.parametrize(
+    ("number", "seconds"), [(1, 60), (2, 120), (3, 240), (6, 1920), (7, 3600), (10_000, 3600)]
+)
 def test_quarantine_doubles_up_to_limit(number: int, seconds: float) -> None:
     assert quarantine_seconds(number) == seconds
 
@@ -65,7 +68,9 @@ def test_flap_count_decays_over_time() -> None:
 
 
 def test_workers_rejoining_together_count_as_one_flap() -> None:
-    damper = record_worker_rejoin(record_worker_rejoin(record_worker_rejoin(NodeFailureHistory(), 10.0), 10.1), 11.9)
+    damper = record_worker_rejoin(
+        record_worker_rejoin(record_worker_rejoin(NodeFailureHistory(), 10.0), 10.1), 11.9
+    )
     assert damper.rejoins == 1
     assert record_worker_rejoin(damper, 13.0).rejoins == 2
 
@@ -86,7 +91,9 @@ def test_three_failures_quarantine_node_temporarily() -> None:
     dampers = failed(dampers, "bad", 200.0, BAD)
     found = active_quarantines(dampers, 200.0)["bad"]
     assert (found.kind, found.until, found.count) == ("failing", 260.0, 3)
-    assert found.reason == f"quarantined for 60 s: 3 workers failed within 3 min (last error: {BAD})"
+    assert (
+        found.reason == f"quarantined for 60 s: 3 workers failed within 3 min (last error: {BAD})"
+    )
     assert active_quarantines(dampers, 260.0) == {}
 
 
@@ -117,12 +124,16 @@ def test_quarantine_grows_until_node_has_been_stable() -> None:
         (1, False, True),
     ],
 )
-def test_only_exits_that_are_not_external_count_against_the_node(code: int, out_of_memory: bool, counts: bool) -> None:
+def test_only_exits_that_are_not_external_count_against_the_node(
+    code: int, out_of_memory: bool, counts: bool
+) -> None:
     log_state = LogState()
     for event in (
         JobSubmitted(run="r", script="train.py"),
         WorkerStarted(worker="a-0", incarnation=1, node="a", pid=1),
-        WorkerExited(worker="a-0", incarnation=1, node="a", pid=1, code=code, out_of_memory=out_of_memory),
+        WorkerExited(
+            worker="a-0", incarnation=1, node="a", pid=1, code=code, out_of_memory=out_of_memory
+        ),
     ):
         log_state = apply_event(log_state, event, seq=1)
     assert len(log_state.failures) == 1
@@ -188,9 +199,9 @@ def test_flapping_node_is_quarantined_and_later_admitted(wait: float) -> None:
         cluster.run(1.0)
     assert cluster.members == ["a-0"], "the flapping node must be quarantined"
     assert {e.cause for e in quarantine_events(cluster)} == {"flapping"}
-    assert len({(e.until, e.node) for e in quarantine_events(cluster)}) == len(quarantine_events(cluster)), (
-        "each quarantine must be published once"
-    )
+    assert len({(e.until, e.node) for e in quarantine_events(cluster)}) == len(
+        quarantine_events(cluster)
+    ), "each quarantine must be published once"
     last = quarantine_events(cluster)[-1]
     assert last.until - EPOCH > cluster.now
     assert "rejoined" in last.reason
@@ -235,12 +246,16 @@ def test_repeated_script_failure_does_not_quarantine_only_node() -> None:
             cluster.register("a-0", attempt)
             cluster.run(2.0)
     assert cluster.end is not None
-    assert cluster.end.reason.endswith("step 5 failed repeatedly, which indicates a problem in the script or its data")
+    assert cluster.end.reason.endswith(
+        "step 5 failed repeatedly, which indicates a problem in the script or its data"
+    )
     assert quarantine_events(cluster) == []
 
 
 def test_quarantine_does_not_evict_current_members() -> None:
-    """Quarantine applies only to admission, so healthy members on a quarantined node keep training."""
+    """Quarantine applies only to admission, so healthy members on a quarantined node keep
+    training.
+    """
     cluster = FakeCluster(min_nodes=1, max_nodes=2, nproc_per_node=4, last_call=0)
     cluster.start_run("a-0", "b-0", "b-1", "b-2", "b-3")
     cluster.committed(0)
@@ -251,7 +266,9 @@ def test_quarantine_does_not_evict_current_members() -> None:
         cluster.register("b-3", i + 2)
         cluster.run(2.0)
     assert [e.cause for e in quarantine_events(cluster)] == ["failing"]
-    assert cluster.members == ["a-0", "b-0", "b-1", "b-2"], "only the failing worker must be excluded"
+    assert cluster.members == ["a-0", "b-0", "b-1", "b-2"], (
+        "only the failing worker must be excluded"
+    )
     cluster.run(62.0)
     assert set(cluster.members) == {"a-0", "b-0", "b-1", "b-2", "b-3"}, "the quarantine must expire"
 
@@ -296,10 +313,14 @@ def test_restarted_and_standby_services_agree_on_quarantine() -> None:
     for i in range(6):
         flap(cluster, "b", i + 2)
         cluster.run(1.0)
-    assert cluster.replay().log_state == cluster.services[0].view.log_state == cluster.services[1].view.log_state
-    assert [e.until for e in quarantine_events(cluster)] == sorted({e.until for e in quarantine_events(cluster)}), (
-        "each quarantine must be published once"
+    assert (
+        cluster.replay().log_state
+        == cluster.services[0].view.log_state
+        == cluster.services[1].view.log_state
     )
+    assert [e.until for e in quarantine_events(cluster)] == sorted(
+        {e.until for e in quarantine_events(cluster)}
+    ), "each quarantine must be published once"
     end = quarantine_events(cluster)[-1].until - EPOCH
     cluster.services = [FakeService(cluster.replay())]
     cluster.run(end - cluster.now - 0.2)
@@ -354,7 +375,10 @@ def test_process_start_does_not_count_as_flap() -> None:
 
 
 def test_broker_clock_jump_does_not_extend_backoff_beyond_limit() -> None:
-    """The broker's clock can jump in either direction, for example on failover. That must not evict a worker."""
+    """The broker's clock can jump in either direction, for example on failover.
+
+    That must not evict a worker.
+    """
     for jump in (-3600.0, 3600.0):
         cluster = two_node_cluster()
         for i in range(5):

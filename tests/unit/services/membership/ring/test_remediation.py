@@ -12,7 +12,14 @@ from support.membership.fake_cluster import FakeCluster
 
 def memory_alert(worker: str, state: str = "raised", **more: Any) -> Alert:
     fields: dict[str, Any] = {"remedy": "replace", "target": worker, "number": 1} | more
-    return Alert(alert="memory-low", subject=worker, state=state, severity="warning", reason="it grows", **fields)
+    return Alert(
+        alert="memory-low",
+        subject=worker,
+        state=state,
+        severity="warning",
+        reason="it grows",
+        **fields,
+    )
 
 
 def node_alert(node: str, number: int = 1) -> Alert:

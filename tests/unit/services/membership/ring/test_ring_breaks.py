@@ -34,7 +34,12 @@ def test_broken_link_starts_new_generation_with_same_members() -> None:
 
 def test_divergence_rebuilds_ring_without_waiting_for_death() -> None:
     cluster = ring_of("a-0", "b-0", "c-0")
-    cluster.broken("b-0", "a-0", error="diverged: step 4 was computed with weights 1 there, 2 here", diverged=True)
+    cluster.broken(
+        "b-0",
+        "a-0",
+        error="diverged: step 4 was computed with weights 1 there, 2 here",
+        diverged=True,
+    )
     cluster.broken("c-0", "b-0", error="closed by the peer")
     assert cluster.until(lambda: len(cluster.worlds) == 2) < 0.05
     assert cluster.members == ["a-0", "b-0", "c-0"]
@@ -112,7 +117,9 @@ def test_reports_involving_nonmembers_are_ignored() -> None:
 
 
 def test_reports_from_both_neighbors_do_not_evict() -> None:
-    """Reports from both ring neighbors are the same kind of evidence, and eviction requires two kinds."""
+    """Reports from both ring neighbors are the same kind of evidence, and eviction requires two
+    kinds.
+    """
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.broken("c-0", "b-0")

@@ -9,19 +9,27 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from reknit.events import Member
-from reknit.services.membership.ring.ring_order import first_order, neighbors, next_order, route_around
+from reknit.services.membership.ring.ring_order import (
+    first_order,
+    neighbors,
+    next_order,
+    route_around,
+)
 from reknit.services.membership.state import Node, Worker
 from reknit.services.membership.topology import LEVELS, Topology, natural_sort_key, round_latency
 
 
 def worker(name: str, node: str = "") -> Worker:
-    return Worker(worker=name, incarnation=1, node=node or name.partition("-")[0], pid=1, address=f"h:{name}")
+    return Worker(
+        worker=name, incarnation=1, node=node or name.partition("-")[0], pid=1, address=f"h:{name}"
+    )
 
 
 def world(text: str) -> tuple[Member, ...]:
     """Parse members from text such as `a b (c)`, where parentheses mark spares."""
     return tuple(
-        worker(name.strip("()")).member("spare" if name.startswith("(") else "active") for name in text.split()
+        worker(name.strip("()")).member("spare" if name.startswith("(") else "active")
+        for name in text.split()
     )
 
 
@@ -30,7 +38,12 @@ def text(members: tuple[Member, ...]) -> str:
 
 
 def test_names_are_sorted_in_natural_order() -> None:
-    assert sorted(["n10-1", "n2-0", "n2-10", "n2-9"], key=natural_sort_key) == ["n2-0", "n2-9", "n2-10", "n10-1"]
+    assert sorted(["n10-1", "n2-0", "n2-10", "n2-9"], key=natural_sort_key) == [
+        "n2-0",
+        "n2-9",
+        "n2-10",
+        "n10-1",
+    ]
 
 
 def test_initial_order_groups_workers_by_node() -> None:
@@ -72,8 +85,12 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("before", "gone", "joiners", "most", "current", "after"), ROWS)
-def test_next_order(before: str, gone: str, joiners: str, most: int, current: str, after: str) -> None:
-    found = next_order(world(before), gone.split(), [worker(w) for w in joiners.split()], most, set(current))
+def test_next_order(
+    before: str, gone: str, joiners: str, most: int, current: str, after: str
+) -> None:
+    found = next_order(
+        world(before), gone.split(), [worker(w) for w in joiners.split()], most, set(current)
+    )
     assert text(found) == after
 
 
@@ -91,12 +108,15 @@ def test_spare_on_same_node_is_preferred() -> None:
         ("a b c", {("a", "b"): 2}, "c b a"),
         ("a b", {("a", "b"): 3}, "b a"),
         ("a b (s) (t)", {("a", "b"): 2}, "b a (t) (s)"),
-        # If every order contains a bad link, prefer the link that broke less often and less recently.
+        # If every order contains a bad link, prefer the link that broke less often and less
+        # recently.
         ("b a c d", {("b", "c"): 2, ("a", "b"): 3}, "b c a d"),
         ("b a c d", {("b", "c"): 2, ("a", "b"): 2}, "d c a b"),
     ],
 )
-def test_order_avoids_repeatedly_broken_link(members: str, bad: dict[tuple[str, str], int], after: str) -> None:
+def test_order_avoids_repeatedly_broken_link(
+    members: str, bad: dict[tuple[str, str], int], after: str
+) -> None:
     order, description = route_around(world(members), bad)
     assert text(order) == after
     assert bool(description) == (after != members)
@@ -109,11 +129,15 @@ def test_order_avoids_several_bad_links() -> None:
     assert "a–b and c–d and e–f" in description
 
 
-names = st.lists(st.sampled_from([f"n{i}-{j}" for i in range(5) for j in range(4)]), unique=True, max_size=14)
+names = st.lists(
+    st.sampled_from([f"n{i}-{j}" for i in range(5) for j in range(4)]), unique=True, max_size=14
+)
 
 
 @given(names, names, st.integers(0, 12), st.data())
-def test_next_order_invariants(present: list[str], joining: list[str], most: int, data: st.DataObject) -> None:
+def test_next_order_invariants(
+    present: list[str], joining: list[str], most: int, data: st.DataObject
+) -> None:
     joining = [c for c in joining if c not in present]
     split = data.draw(st.integers(0, len(present)))
     before = (
@@ -131,15 +155,20 @@ def test_next_order_invariants(present: list[str], joining: list[str], most: int
     assert roles == sorted(roles), "active workers must precede spares"
     stay = [m.worker for m in before if m.role == "active" and m.worker not in gone]
     assert [w for w in found if w in stay] == stay, "survivors must keep their relative order"
-    assert roles.count("active") == max(len(stay), min(most, len(found))), "as many workers as allowed must be active"
+    assert roles.count("active") == max(len(stay), min(most, len(found))), (
+        "as many workers as allowed must be active"
+    )
     again = next_order(after, (), [], most, current)
     assert again == after, "the order must be stable without changes"
 
 
 @given(
-    st.permutations("abcdefg"), st.sets(st.tuples(st.sampled_from("abcdefg"), st.sampled_from("abcdefg")), max_size=2)
+    st.permutations("abcdefg"),
+    st.sets(st.tuples(st.sampled_from("abcdefg"), st.sampled_from("abcdefg")), max_size=2),
 )
-def test_route_around_keeps_members_and_avoids_reported_links(order: list[str], bad: set[tuple[str, str]]) -> None:
+def test_route_around_keeps_members_and_avoids_reported_links(
+    order: list[str], bad: set[tuple[str, str]]
+) -> None:
     pairs = {(min(p), max(p)): 2 for p in bad if p[0] != p[1]}
     assume(pairs)
     members = world(" ".join(order))
@@ -155,7 +184,9 @@ def test_route_around_keeps_members_and_avoids_reported_links(order: list[str], 
 
 
 def make_topology(text: str, rtt: dict[str, dict[str, float]] | None = None) -> Topology:
-    """Parse a topology from text such as `a@h1/r1 b@h2/z1.r1 c@h3`, which is `node@host/zone.rack`."""
+    """Parse a topology from text such as `a@h1/r1 b@h2/z1.r1 c@h3`, which is
+    `node@host/zone.rack`.
+    """
     nodes = {}
     for word in text.split():
         name, _, rest = word.partition("@")
@@ -179,13 +210,29 @@ PLACES = [
     # Nodes without labels are grouped together.
     ("a@1/r1 b@2 c@3/r1 d@4", {}, "a c b d"),
     # Round-trip times decide where labels do not.
-    ("a b c d", {"a": {"c": 0.1, "b": 9.0, "d": 9.0}, "b": {"d": 0.1, "c": 9.0}, "c": {"d": 9.0}}, "a c b d"),
+    (
+        "a b c d",
+        {"a": {"c": 0.1, "b": 9.0, "d": 9.0}, "b": {"d": 0.1, "c": 9.0}, "c": {"d": 9.0}},
+        "a c b d",
+    ),
     # Differences below a factor of two are ignored.
-    ("a b c d", {"a": {"b": 3.9, "c": 2.1, "d": 2.5}, "b": {"c": 3.0, "d": 2.2}, "c": {"d": 3.9}}, "a b c d"),
+    (
+        "a b c d",
+        {"a": {"b": 3.9, "c": 2.1, "d": 2.5}, "b": {"c": 3.0, "d": 2.2}, "c": {"d": 3.9}},
+        "a b c d",
+    ),
     # Round-trip times never split a rack.
-    ("a@1/r1 b@2/r2 c@3/r1 d@4/r2", {"a": {"b": 0.1, "c": 9.0}, "c": {"d": 0.1}, "b": {"d": 9.0}}, "a c b d"),
+    (
+        "a@1/r1 b@2/r2 c@3/r1 d@4/r2",
+        {"a": {"b": 0.1, "c": 9.0}, "c": {"d": 0.1}, "b": {"d": 9.0}},
+        "a c b d",
+    ),
     # Racks are also ordered by round-trip time. Here r1 and r3 are close.
-    ("a@1/r1 b@2/r2 c@3/r3 d@4/r4", {"a": {"c": 1.0, "b": 20.0, "d": 20.0}, "b": {"d": 1.0}}, "a c b d"),
+    (
+        "a@1/r1 b@2/r2 c@3/r3 d@4/r4",
+        {"a": {"c": 1.0, "b": 20.0, "d": 20.0}, "b": {"d": 1.0}},
+        "a c b d",
+    ),
     # Invalid measurements are ignored.
     ("a b c d", {"a": {"c": float("nan"), "d": -1.0}, "b": {"d": float("inf")}}, "a b c d"),
     # Unmeasured pairs are assumed to have the median round-trip time.
@@ -194,10 +241,14 @@ PLACES = [
 
 
 @pytest.mark.parametrize(("nodes", "rtt", "order"), PLACES)
-def test_nodes_are_ordered_by_topology(nodes: str, rtt: dict[str, dict[str, float]], order: str) -> None:
+def test_nodes_are_ordered_by_topology(
+    nodes: str, rtt: dict[str, dict[str, float]], order: str
+) -> None:
     topology = make_topology(nodes, rtt)
     assert " ".join(topology.order(topology.nodes)) == order
-    assert " ".join(topology.order(reversed(topology.nodes))) == order, "the arrival order must not matter"
+    assert " ".join(topology.order(reversed(topology.nodes))) == order, (
+        "the arrival order must not matter"
+    )
 
 
 def test_initial_order_groups_workers_by_host() -> None:
@@ -206,7 +257,9 @@ def test_initial_order_groups_workers_by_host() -> None:
     assert text(first_order(arrivals, 9, topology)) == "a-0 a-1 c-0 b-0 b-1"
 
 
-@pytest.mark.parametrize(("ms", "to"), [(0.0, 0.5), (0.5, 0.5), (0.51, 1.0), (1.0, 1.0), (3.0, 4.0), (100.0, 128.0)])
+@pytest.mark.parametrize(
+    ("ms", "to"), [(0.0, 0.5), (0.5, 0.5), (0.51, 1.0), (1.0, 1.0), (3.0, 4.0), (100.0, 128.0)]
+)
 def test_round_trips_are_rounded_up(ms: float, to: float) -> None:
     assert round_latency(ms) == to
 
@@ -215,7 +268,8 @@ PLACEMENTS = [
     # Columns: topology, order before, removed, joining, maximum active, order after.
     ("a@h1 b@h2", "a-0 a-1 b-0", "a-1", "a-1", 9, "a-0 a-1 b-0"),
     ("a@h1 b@h2", "a-0 b-0", "", "a-1 b-1", 9, "a-0 a-1 b-0 b-1"),
-    # A joining worker is placed next to its host if possible, otherwise next to its rack, otherwise at the tail.
+    # A joining worker is placed next to its host if possible, otherwise next to its rack, otherwise
+    # at the tail.
     ("a@h1/r1 b@h2/r1 c@h3/r2 d@h1/r1", "a-0 b-0 c-0", "", "d-0", 9, "a-0 d-0 b-0 c-0"),
     ("a@h1/r1 b@h2/r1 c@h3/r2 d@h4/r1", "a-0 b-0 c-0", "", "d-0", 9, "a-0 b-0 d-0 c-0"),
     ("a@h1/r1 b@h2/r1 c@h3/r2 d@h4/r3", "a-0 b-0 c-0", "", "d-0", 9, "a-0 b-0 c-0 d-0"),
@@ -238,14 +292,23 @@ def test_joining_workers_are_placed_by_topology(
 ) -> None:
     joining = [worker(w) for w in joiners.split()]
     present = [w.strip("()") for w in before.split()]
-    found = next_order(world(before), gone.split(), joining, most, set(present), topology=make_topology(places))
+    found = next_order(
+        world(before), gone.split(), joining, most, set(present), topology=make_topology(places)
+    )
     assert text(found) == after
 
 
 labels = st.dictionaries(st.sampled_from(LEVELS), st.sampled_from(["1", "2", "3"]))
 node_sets = st.dictionaries(
-    st.sampled_from([f"n{i}" for i in range(9)]), st.tuples(st.sampled_from(["", "h1", "h2", "h3"]), labels), min_size=1
-).map(lambda nodes: {name: Node(name, 1, host=host, labels=description) for name, (host, description) in nodes.items()})
+    st.sampled_from([f"n{i}" for i in range(9)]),
+    st.tuples(st.sampled_from(["", "h1", "h2", "h3"]), labels),
+    min_size=1,
+).map(
+    lambda nodes: {
+        name: Node(name, 1, host=host, labels=description)
+        for name, (host, description) in nodes.items()
+    }
+)
 times = st.dictionaries(
     st.sampled_from([f"n{i}" for i in range(9)]),
     st.dictionaries(st.sampled_from([f"n{i}" for i in range(9)]), st.floats(0, 1e4)),
@@ -253,7 +316,9 @@ times = st.dictionaries(
 
 
 @given(node_sets, times)
-def test_each_topology_domain_is_contiguous_in_ring(nodes: dict[str, Node], rtt: dict[str, dict[str, float]]) -> None:
+def test_each_topology_domain_is_contiguous_in_ring(
+    nodes: dict[str, Node], rtt: dict[str, dict[str, float]]
+) -> None:
     topology = Topology(nodes, rtt)
     order = topology.order(nodes)
     assert sorted(order) == sorted(nodes)
@@ -264,7 +329,9 @@ def test_each_topology_domain_is_contiguous_in_ring(nodes: dict[str, Node], rtt:
 
 
 @given(times)
-def test_ordering_by_round_trip_time_never_increases_ring_latency(rtt: dict[str, dict[str, float]]) -> None:
+def test_ordering_by_round_trip_time_never_increases_ring_latency(
+    rtt: dict[str, dict[str, float]],
+) -> None:
     names = [f"n{i}" for i in range(9)]
     apart: dict[tuple[str, str], float] = {}
     for a, row in rtt.items():
@@ -285,13 +352,18 @@ def test_ordering_by_round_trip_time_never_increases_ring_latency(rtt: dict[str,
 
 
 @given(node_sets, st.data())
-def test_joining_worker_does_not_separate_closer_pair(nodes: dict[str, Node], data: st.DataObject) -> None:
+def test_joining_worker_does_not_separate_closer_pair(
+    nodes: dict[str, Node], data: st.DataObject
+) -> None:
     topology = Topology(nodes)
     all_workers = [f"{n}-{i}" for n in nodes for i in range(2)]
     present = data.draw(st.lists(st.sampled_from(all_workers), unique=True, min_size=2))
     joining = data.draw(st.sampled_from([w for w in all_workers if w not in present] or ["x-0"]))
     before = [w.member("active") for w in map(worker, present)]
-    after = [m.worker for m in next_order(before, (), [worker(joining)], 99, set(present), topology=topology)]
+    after = [
+        m.worker
+        for m in next_order(before, (), [worker(joining)], 99, set(present), topology=topology)
+    ]
     assert [w for w in after if w != joining] == present, "survivors must keep their order"
     at = after.index(joining)
     assert at > 0, "the owner of slot 0 must stay first"

@@ -1,4 +1,6 @@
-"""Tests that the membership service orders the ring by topology at startup, on joins and while paused."""
+"""Tests that the membership service orders the ring by topology at startup, on joins and while
+paused.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,15 @@ from reknit.services.membership.topology import Topology
 from support.membership.fake_cluster import FakeCluster
 
 
-def join(cluster: FakeCluster, name: str, workers: int = 1, *, host: str = "", **labels: str) -> None:
+def join(
+    cluster: FakeCluster, name: str, workers: int = 1, *, host: str = "", **labels: str
+) -> None:
     cluster.nodes[name] = True
-    cluster.publish(AgentJoined(node=name, run=cluster.run_id, host=host or name, pid=1, nproc=workers, labels=labels))
+    cluster.publish(
+        AgentJoined(
+            node=name, run=cluster.run_id, host=host or name, pid=1, nproc=workers, labels=labels
+        )
+    )
     for i in range(workers):
         cluster.register(f"{name}-{i}", node=name)
 
@@ -71,7 +79,9 @@ def test_low_bandwidth_path_is_treated_as_high_latency() -> None:
         local = LocalObservations()
         for node, other in ("ab", "ba", "cd", "dc"):
             heartbeat = NodeHeartbeat(
-                node=node, rtt=dict.fromkeys("abcd", 0.2), bandwidth={other: rate if node < "c" else 1e9}
+                node=node,
+                rtt=dict.fromkeys("abcd", 0.2),
+                bandwidth={other: rate if node < "c" else 1e9},
             )
             local = apply_heartbeats(LogState(), local, [(heartbeat, 1.0)])
         return "".join(Topology({}, local.rtt).order("abcd"))

@@ -69,7 +69,9 @@ def test_dying_worker_is_published_without_other_actions() -> None:
     record = node.record()
     (action,) = node.dying(0)
     assert isinstance(action, Post)
-    assert action.event == WorkerDying(worker="w0-0", incarnation=record.incarnation, node="w0", pid=101)
+    assert action.event == WorkerDying(
+        worker="w0-0", incarnation=record.incarnation, node="w0", pid=101
+    )
     assert node.record().phase == "alive"
     assert isinstance(node.exit(0, -9)[-1], Fork)
     assert not node.last(WorkerExited).expected
@@ -79,7 +81,9 @@ def test_dying_worker_is_published_without_other_actions() -> None:
 def test_dying_is_not_published_after_worker_or_run_finished() -> None:
     node = Node().train()
     record = node.record()
-    node.receive(WorkerFinished(worker="w0-0", incarnation=record.incarnation, generation=1, step=9))
+    node.receive(
+        WorkerFinished(worker="w0-0", incarnation=record.incarnation, generation=1, step=9)
+    )
     assert node.dying(0) == []
     node.receive(JobFinished(run="run", outcome="failed", reason="r"))
     assert node.dying(1) == []
@@ -123,10 +127,16 @@ def test_script_that_fails_at_startup_is_not_restarted() -> None:
     node.exit(1, 1)
     assert len(node.all(Fork)) == 2
     assert not node.all(End)  # The agent waits for the membership service to finish the run.
-    node.receive(JobFinished(run="run", outcome="failed", reason="the script raised ValueError", root_worker="w0-0"))
+    node.receive(
+        JobFinished(
+            run="run", outcome="failed", reason="the script raised ValueError", root_worker="w0-0"
+        )
+    )
     end = node.last(End)
     assert end.code == 1
-    assert end.final_message.startswith("the run failed: the script raised ValueError\nfirst failure: w0-0, see /logs")
+    assert end.final_message.startswith(
+        "the run failed: the script raised ValueError\nfirst failure: w0-0, see /logs"
+    )
 
 
 def test_agent_exits_with_first_failure_without_membership_service() -> None:
@@ -137,7 +147,10 @@ def test_agent_exits_with_first_failure_without_membership_service() -> None:
     node.tick(6)
     assert node.last(AgentLeft).gave_up
     assert node.last(End).code == 1
-    assert node.last(End).final_message == "w0-1 exited with code 2 (alive for 0.0 s), see /logs/w0-1.log"
+    assert (
+        node.last(End).final_message
+        == "w0-1 exited with code 2 (alive for 0.0 s), see /logs/w0-1.log"
+    )
 
 
 def test_scripts_that_never_join_exit_successfully() -> None:
@@ -155,7 +168,11 @@ def test_scripts_that_never_join_exit_successfully() -> None:
 def test_agent_waits_for_scripts_after_run_completes() -> None:
     node = Node(2).train()
     for i in (0, 1):
-        node.receive(WorkerFinished(worker=f"w0-{i}", incarnation=node.record(i).incarnation, generation=1, step=9))
+        node.receive(
+            WorkerFinished(
+                worker=f"w0-{i}", incarnation=node.record(i).incarnation, generation=1, step=9
+            )
+        )
     node.world(status="finished")
     node.receive(JobFinished(run="run", outcome="completed"))
     node.exit(0, 0)
@@ -171,7 +188,9 @@ def test_agent_waits_for_scripts_after_run_completes() -> None:
 
 def test_agent_waits_for_script_when_run_fails_after_last_step() -> None:
     node = Node(1).train()
-    node.receive(WorkerFinished(worker="w0-0", incarnation=node.record().incarnation, generation=1, step=9))
+    node.receive(
+        WorkerFinished(worker="w0-0", incarnation=node.record().incarnation, generation=1, step=9)
+    )
     node.receive(JobFinished(run="run", outcome="failed", reason="the final weights contain NaN"))
     node.tick(1000)
     assert not node.all(Kill)
@@ -183,7 +202,11 @@ def test_agent_waits_for_script_when_run_fails_after_last_step() -> None:
 def test_agent_waits_for_job_finished_after_workers_exit() -> None:
     node = Node(2).train()
     for i in (0, 1):
-        node.receive(WorkerFinished(worker=f"w0-{i}", incarnation=node.record(i).incarnation, generation=1, step=9))
+        node.receive(
+            WorkerFinished(
+                worker=f"w0-{i}", incarnation=node.record(i).incarnation, generation=1, step=9
+            )
+        )
         node.exit(i, 0)
     assert not node.all(End)
     node.receive(JobFinished(run="run", outcome="completed"))
@@ -192,7 +215,9 @@ def test_agent_waits_for_job_finished_after_workers_exit() -> None:
 
 def test_failure_after_last_step_is_reported() -> None:
     node = Node(1).train()
-    node.receive(WorkerFinished(worker="w0-0", incarnation=node.record().incarnation, generation=1, step=9))
+    node.receive(
+        WorkerFinished(worker="w0-0", incarnation=node.record().incarnation, generation=1, step=9)
+    )
     node.receive(JobFinished(run="run", outcome="completed"))
     node.exit(0, 1, log="/l")
     assert node.last(End).code == 1
@@ -223,7 +248,9 @@ def test_evicted_worker_is_killed_and_replaced_after_grace_period() -> None:
 
 
 @pytest.mark.parametrize("evicted_first", [False, True])
-def test_evicted_worker_is_killed_after_its_registration_was_republished(evicted_first: bool) -> None:
+def test_evicted_worker_is_killed_after_its_registration_was_republished(
+    evicted_first: bool,
+) -> None:
     node = Node(2).train()
     if evicted_first:
         node.world(1)
@@ -299,7 +326,9 @@ def test_rejected_worker_is_not_restarted() -> None:
     node.fork()
     node.register(0)
     node.receive(
-        WorkerRefused(worker="w0-0", incarnation=node.record().incarnation, reason="seed is 1, the job's is 0")
+        WorkerRefused(
+            worker="w0-0", incarnation=node.record().incarnation, reason="seed is 1, the job's is 0"
+        )
     )
     assert any("seed is 1" in s.text for s in node.all(Report))
     node.exit(0, 1)
@@ -321,9 +350,19 @@ def test_rejected_worker_is_killed_when_it_does_not_exit() -> None:
 
 def test_stale_foreign_and_temporary_rejections_are_ignored() -> None:
     node = Node(1).train()
-    node.receive(WorkerRefused(worker="w0-0", incarnation=node.record().incarnation - 1, reason="an older one"))
-    node.receive(WorkerRefused(worker="w1-0", incarnation=node.record().incarnation, reason="not ours"))
-    node.receive(WorkerRefused(worker="w0-0", incarnation=node.record().incarnation, reason="later", final=False))
+    node.receive(
+        WorkerRefused(
+            worker="w0-0", incarnation=node.record().incarnation - 1, reason="an older one"
+        )
+    )
+    node.receive(
+        WorkerRefused(worker="w1-0", incarnation=node.record().incarnation, reason="not ours")
+    )
+    node.receive(
+        WorkerRefused(
+            worker="w0-0", incarnation=node.record().incarnation, reason="later", final=False
+        )
+    )
     node.tick(50)
     assert node.record().phase == "alive"
 
@@ -338,7 +377,8 @@ def test_agent_exits_when_node_is_rejected() -> None:
 
 def test_agent_exits_when_another_agent_takes_its_name() -> None:
     node = Node(1).train()
-    node.receive(AgentJoined(node="w0", run="run", host="h", pid=1, nproc=1))  # This is the agent's own event.
+    # This is the agent's own event.
+    node.receive(AgentJoined(node="w0", run="run", host="h", pid=1, nproc=1))
     node.receive(AgentJoined(node="w1", run="run", host="h", pid=2, nproc=1))
     assert node.state.mode == "running"
     node.receive(AgentJoined(node="w0", run="run", host="h", pid=2, nproc=1))
@@ -375,7 +415,9 @@ def test_failed_worker_is_restarted_only_while_leasing() -> None:
     node.fork()
     me = {"worker": "w0-0", "node": "w0", "run": "run", "lease": "l"}
     for _ in range(7):
-        assert Watch("w0-0") in node.receive(WorkerLeasing(incarnation=node.record().incarnation, **me))
+        assert Watch("w0-0") in node.receive(
+            WorkerLeasing(incarnation=node.record().incarnation, **me)
+        )
         node.exit(0, 1)
         assert node.record().phase in {"waiting", "forking"}
         node.tick(60.0)

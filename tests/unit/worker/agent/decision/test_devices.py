@@ -43,7 +43,9 @@ def test_device_stays_leased_until_its_process_exits() -> None:
 def test_successor_shares_device_of_running_predecessor() -> None:
     node = replacing_second_of_three()
     node.exit(3)
-    assert leases(node)[3:] == [("w0-3", 1), ("w0-3", 1)], "a restarted successor shares the device too"
+    assert leases(node)[3:] == [("w0-3", 1), ("w0-3", 1)], (
+        "a restarted successor shares the device too"
+    )
 
 
 def test_successor_keeps_device_when_predecessor_has_left() -> None:

@@ -152,17 +152,27 @@ def test_agent_exits_when_killed_process_is_not_reaped() -> None:
 def test_failed_run_stops_workers_and_reports_root_cause() -> None:
     node = Node(2).train()
     node.receive(
-        WorkerFailed(worker="w0-1", incarnation=node.record(1).incarnation, error="ValueError: boom", traceback="")
+        WorkerFailed(
+            worker="w0-1",
+            incarnation=node.record(1).incarnation,
+            error="ValueError: boom",
+            traceback="",
+        )
     )
     node.exit(1, 1, stderr_tail="Traceback\nValueError: boom", log="/l1")
-    node.receive(JobFinished(run="run", outcome="failed", reason="w0-1 raised ValueError: boom", root_worker="w0-1"))
+    node.receive(
+        JobFinished(
+            run="run", outcome="failed", reason="w0-1 raised ValueError: boom", root_worker="w0-1"
+        )
+    )
     assert [a.worker for a in node.all(RequestExit)] == ["w0-0"]
     node.exit(0, 1, stderr_tail="ring broken", log="/l0")
     node.fork()  # The replacement was already being forked.
     node.exit(1, 143)
     assert node.last(End) == End(
         1,
-        "the run failed: w0-1 raised ValueError: boom\nfirst failure: w0-1, see /l1\n  ValueError: boom",
+        "the run failed: w0-1 raised ValueError: boom\nfirst failure: w0-1, see /l1\n  "
+        "ValueError: boom",
     )
     assert len(node.all(Fork)) <= 3
 

@@ -11,9 +11,13 @@ from support.worker.nodes import Node
 AHEAD = 1.7e9
 
 
-def quarantine(node: Node, seconds: float = 60.0, cause: str = "failing", *, of: str = "w0", run: str = "run") -> None:
+def quarantine(
+    node: Node, seconds: float = 60.0, cause: str = "failing", *, of: str = "w0", run: str = "run"
+) -> None:
     until = node.now + AHEAD + seconds
-    event = NodeQuarantined(node=of, run=run, cause=cause, until=until, seconds=seconds, reason="3 failed")  # type: ignore[arg-type]
+    event = NodeQuarantined(
+        node=of, run=run, cause=cause, until=until, seconds=seconds, reason="3 failed"
+    )  # type: ignore[arg-type]
     node.receive(event, ahead=AHEAD)
 
 
@@ -59,7 +63,9 @@ def test_restarted_agent_honors_existing_quarantine() -> None:
 
 
 @pytest.mark.parametrize(
-    "other", [{"cause": "flapping"}, {"of": "w1"}, {"run": "another"}, {"seconds": -1.0}], ids=lambda o: next(iter(o))
+    "other",
+    [{"cause": "flapping"}, {"of": "w1"}, {"run": "another"}, {"seconds": -1.0}],
+    ids=lambda o: next(iter(o)),
 )
 def test_inapplicable_quarantine_does_not_delay_restart(other: dict[str, object]) -> None:
     node = Node().train()
@@ -71,7 +77,9 @@ def test_inapplicable_quarantine_does_not_delay_restart(other: dict[str, object]
 
 def test_quarantine_is_limited_to_its_duration_when_broker_clock_is_set_back() -> None:
     node = Node().train()
-    event = NodeQuarantined(node="w0", run="run", cause="failing", until=AHEAD + 9999.0, seconds=60.0)
+    event = NodeQuarantined(
+        node="w0", run="run", cause="failing", until=AHEAD + 9999.0, seconds=60.0
+    )
     node.receive(event, ahead=AHEAD)
     node.did.clear()
     node.exit(1, 1)

@@ -6,7 +6,14 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.cli.status_lines import summary_lines
-from reknit.events import AgentJoined, JobSubmitted, Member, WorkerStarted, WorkerUnreachable, WorldChanged
+from reknit.events import (
+    AgentJoined,
+    JobSubmitted,
+    Member,
+    WorkerStarted,
+    WorkerUnreachable,
+    WorldChanged,
+)
 from reknit.job.status import requests
 from reknit.job.status.json_report import report
 from reknit.job.status.reducer import apply_event
@@ -18,10 +25,18 @@ def test_status_distinguishes_dead_and_idle_nodes() -> None:
     status = Status("j")
     for event in (
         JobSubmitted(run="r", script="train.py", mode="restart"),
-        *(AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1") for node in "abc"),
-        *(WorkerStarted(worker=name, incarnation=1, node=name[0], pid=2) for name in ("a-0", "b-0", "b-1")),
+        *(
+            AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1")
+            for node in "abc"
+        ),
+        *(
+            WorkerStarted(worker=name, incarnation=1, node=name[0], pid=2)
+            for name in ("a-0", "b-0", "b-1")
+        ),
         WorkerUnreachable(worker="b-0", incarnation=1, address="b:1", refused=True),
-        WorldChanged(generation=2, run="r", mode="restart", status="running", members=(survivor,), reason=""),
+        WorldChanged(
+            generation=2, run="r", mode="restart", status="running", members=(survivor,), reason=""
+        ),
     ):
         status = apply_event(status, event, 0.0)
     assert [worker.state for worker in status.workers.values()] == ["active", "lost", "lost"]

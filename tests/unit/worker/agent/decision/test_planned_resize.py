@@ -20,10 +20,25 @@ from reknit.worker.agent.decision.state import (
     WorkerRecord,
 )
 
-MEMBERS = tuple(Member(worker=f"a-{index}", incarnation=1, node="a", pid=index + 1, address="") for index in range(2))
-RECORDS = tuple(WorkerRecord(one.worker, "alive", incarnation=1, pid=one.pid, rank=one.pid - 1) for one in MEMBERS)
+MEMBERS = tuple(
+    Member(worker=f"a-{index}", incarnation=1, node="a", pid=index + 1, address="")
+    for index in range(2)
+)
+RECORDS = tuple(
+    WorkerRecord(one.worker, "alive", incarnation=1, pid=one.pid, rank=one.pid - 1)
+    for one in MEMBERS
+)
 TRAINING = State(
-    "a", "job", "run", 30.0, 30.0, RECORDS, "running", training_mode="restart", announced=MEMBERS, attempt=3
+    "a",
+    "job",
+    "run",
+    30.0,
+    30.0,
+    RECORDS,
+    "running",
+    training_mode="restart",
+    announced=MEMBERS,
+    attempt=3,
 )
 DEPENDENT = replace(TRAINING, depends_on_rank=True)
 PLAN = ResizePlanned(run="run", generation=3, layout=(("a", 1), ("b", 2)))

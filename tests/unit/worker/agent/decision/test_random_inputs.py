@@ -29,7 +29,9 @@ class RandomNode(Node):
         self.exits = 0
 
     def happen(self, what: str, index: int) -> list[Action]:
-        """Apply the named input to the worker at `index` (clamped to the last worker), and return the actions."""
+        """Apply the named input to the worker at `index` (clamped to the last worker), and return
+        the actions.
+        """
         i = min(index, len(self.state.records) - 1)
         before = len(self.did)
         getattr(self, what)(i)
@@ -78,10 +80,16 @@ class RandomNode(Node):
 
     def finished(self, i: int) -> None:
         record = self.record(i)
-        self.receive(WorkerFinished(worker=record.worker, incarnation=record.incarnation, generation=1, step=3))
+        self.receive(
+            WorkerFinished(
+                worker=record.worker, incarnation=record.incarnation, generation=1, step=3
+            )
+        )
 
     def leaving(self, i: int) -> None:
-        self.receive(WorkerLeaving(worker=self.record(i).worker, incarnation=self.record(i).incarnation))
+        self.receive(
+            WorkerLeaving(worker=self.record(i).worker, incarnation=self.record(i).incarnation)
+        )
 
     def drained(self, i: int) -> None:
         self.receive(DrainRequested(target=self.record(i).worker))
@@ -96,7 +104,11 @@ class RandomNode(Node):
         self.targets(w0=max(0, self.state.target - 1))
 
     def refused(self, i: int) -> None:
-        self.receive(WorkerRefused(worker=self.record(i).worker, incarnation=self.record(i).incarnation, reason="no"))
+        self.receive(
+            WorkerRefused(
+                worker=self.record(i).worker, incarnation=self.record(i).incarnation, reason="no"
+            )
+        )
 
     def stopped(self, _: int) -> None:
         self.receive(JobStopRequested())
@@ -118,7 +130,9 @@ INPUTS = [name for name in vars(RandomNode) if not name.startswith("_") and name
 @given(st.lists(st.tuples(st.sampled_from(INPUTS), st.integers(0, 2)), max_size=60))
 @pytest.mark.slow
 def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str, int]]) -> None:
-    """Incarnations are unique, a draining node never forks, each exit is published once, and shutdown is final."""
+    """Incarnations are unique, a draining node never forks, each exit is published once, and
+    shutdown is final.
+    """
     node = RandomNode()
     for what, index in history:
         ended = node.state.mode == "ended"
@@ -127,7 +141,9 @@ def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str,
         if node.state.mode not in {"running", "ended"}:
             assert not any(isinstance(a, Fork) for a in did)
         if node.state.mode == "ended":
-            assert not any(p.phase in {"alive", "ending", "forking", "waiting"} for p in node.state.records)
+            assert not any(
+                p.phase in {"alive", "ending", "forking", "waiting"} for p in node.state.records
+            )
     assert len(node.all(WorkerExited)) == node.exits
     exits = [(e.worker, e.incarnation) for e in node.all(WorkerExited)]
     assert {(e.worker, e.incarnation) for e in node.all(WorkerDying)} <= set(exits)

@@ -1,4 +1,6 @@
-"""Tests for the agent's decisions about stopping ranks and checking its node, without starting processes."""
+"""Tests for the agent's decisions about stopping ranks and checking its node, without starting
+processes.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +10,27 @@ from typing import Any
 
 import pytest
 
-from reknit.events import AgentLeft, NodeReady, NodeUnhealthy, RankError, WorkerExited, WorkerFailed, WorldChanged
+from reknit.events import (
+    AgentLeft,
+    NodeReady,
+    NodeUnhealthy,
+    RankError,
+    WorkerExited,
+    WorkerFailed,
+    WorldChanged,
+)
 from reknit.worker.agent.decision.health import RETRY_SECONDS
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
-from reknit.worker.agent.decision.state import Blocked, CheckHealth, End, Fork, Health, HealthChecked, Kill, Signaled
+from reknit.worker.agent.decision.state import (
+    Blocked,
+    CheckHealth,
+    End,
+    Fork,
+    Health,
+    HealthChecked,
+    Kill,
+    Signaled,
+)
 from support.worker.nodes import Node
 
 
@@ -24,22 +43,37 @@ def idle_node(**fields: Any) -> Node:
 
 
 def start(node: Node, generation: int = 1) -> Node:
-    node.state = replace(node.state, records=tuple(replace(one, address="h:1") for one in node.state.records))
+    node.state = replace(
+        node.state, records=tuple(replace(one, address="h:1") for one in node.state.records)
+    )
     node.tick()
     members = node.last(NodeReady).members
-    node.receive(WorldChanged(generation=generation, run="run", mode="restart", status="running", members=members))
+    node.receive(
+        WorldChanged(
+            generation=generation, run="run", mode="restart", status="running", members=members
+        )
+    )
     assert node.state.attempt == generation
     return node
 
 
 def pause(node: Node, *, planned: bool, generation: int = 2) -> None:
     node.receive(
-        WorldChanged(generation=generation, run="run", mode="restart", status="paused", members=(), planned=planned)
+        WorldChanged(
+            generation=generation,
+            run="run",
+            mode="restart",
+            status="paused",
+            members=(),
+            planned=planned,
+        )
     )
 
 
 def blame(node: Node, worker: str) -> None:
-    node.receive(WorkerFailed(worker=worker, incarnation=-1, error="it failed", traceback="", rank=0))
+    node.receive(
+        WorkerFailed(worker=worker, incarnation=-1, error="it failed", traceback="", rank=0)
+    )
 
 
 @pytest.mark.parametrize(("planned", "grace"), [(False, 2), (True, 30)])
@@ -174,7 +208,12 @@ def test_idle_node_announces_itself_again_when_it_was_declared_lost() -> None:
     ("is_stopped", "code", "error", "has_output"),
     [
         (False, 1, None, True),
-        (False, 1, RankError(summary="ValueError", traceback="Traceback", origin="train.py:1"), False),
+        (
+            False,
+            1,
+            RankError(summary="ValueError", traceback="Traceback", origin="train.py:1"),
+            False,
+        ),
         (False, 0, None, False),
         (True, -signal.SIGTERM, None, False),
         (True, -signal.SIGABRT, None, True),

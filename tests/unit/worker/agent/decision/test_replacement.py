@@ -57,7 +57,9 @@ def test_old_worker_is_kept_when_replacement_fails() -> None:
     assert "keeping w0-0" in node.last(Report).text
     assert not node.all(RequestExit)
     node.receive(REQUEST)
-    assert [f.worker for f in node.all(Fork)][2:] == ["w0-1"], "the replacement can be requested again"
+    assert [f.worker for f in node.all(Fork)][2:] == ["w0-1"], (
+        "the replacement can be requested again"
+    )
 
 
 def test_duplicate_request_starts_one_replacement() -> None:
@@ -81,7 +83,9 @@ def test_replacement_waits_until_its_name_is_free() -> None:
     node = Node(2).train()
     node.receive(DrainRequested(target="w0-1"))
     node.receive(REQUEST)
-    assert [a.worker for a in node.all(RequestExit)] == ["w0-1"], "w0-1 is still a member but is draining"
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-1"], (
+        "w0-1 is still a member but is draining"
+    )
     node.exit(1, 0)
     node.world(0)
     node.tick(60)

@@ -1,4 +1,6 @@
-"""Tests for when an exiting agent saves the latest snapshot, and for the division of the grace period."""
+"""Tests for when an exiting agent saves the latest snapshot, and for the division of the grace
+period.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,14 @@ from reknit.events import (
 )
 from reknit.job.run.grace import pending_checkpoint_timeout
 from reknit.worker.agent.decision.saving import SAVE_TIMEOUT
-from reknit.worker.agent.decision.state import End, Kill, SaveEnded, SaveSnapshot, Signaled, SnapshotsChanged
+from reknit.worker.agent.decision.state import (
+    End,
+    Kill,
+    SaveEnded,
+    SaveSnapshot,
+    Signaled,
+    SnapshotsChanged,
+)
 from reknit.worker.state.snapshots.parts import Copy, Part, assign_writers
 from support.worker.nodes import Node
 
@@ -32,7 +41,9 @@ def node_with_snapshot(*, has_ranks: bool) -> Node:
     node.joined()
     node.fork()
     if has_ranks:
-        records = tuple(replace(record, rank=rank) for rank, record in enumerate(node.state.records))
+        records = tuple(
+            replace(record, rank=rank) for rank, record in enumerate(node.state.records)
+        )
         node.state = replace(node.state, records=records, attempt=1)
     node.feed(SnapshotsChanged(node.now))
     return node
@@ -50,13 +61,22 @@ def exit_all(node: Node) -> None:
 
 @pytest.mark.parametrize(
     "event",
-    [JobStopRequested(), DrainRequested(target="w0"), JobFinished(run="run", outcome="failed"), FAILED, COMPLETED],
+    [
+        JobStopRequested(),
+        DrainRequested(target="w0"),
+        JobFinished(run="run", outcome="failed"),
+        FAILED,
+        COMPLETED,
+    ],
 )
 def test_agent_without_ranks_saves_at_once_and_exits_afterward(event: Event) -> None:
     node = node_with_snapshot(has_ranks=False)
     node.receive(event)
     exit_all(node)
-    assert (node.all(SaveSnapshot), node.all(End)) == ([SaveSnapshot(after_failure=event is FAILED)], [])
+    assert (node.all(SaveSnapshot), node.all(End)) == (
+        [SaveSnapshot(after_failure=event is FAILED)],
+        [],
+    )
     node.feed(SaveEnded(node.now))
     assert node.all(End)
 
@@ -65,7 +85,10 @@ def test_agent_without_ranks_saves_at_once_and_exits_afterward(event: Event) -> 
     "events",
     [
         [JobStopRequested(at_once=True)],
-        [WorldChanged(run="run", generation=2, mode="restart", status="running", members=()), COMPLETED],
+        [
+            WorldChanged(run="run", generation=2, mode="restart", status="running", members=()),
+            COMPLETED,
+        ],
         [ResumeChecked(run="run", generation=1, step=5, verdict="differs", detail=""), FAILED],
     ],
 )
@@ -78,8 +101,12 @@ def test_agent_exits_without_saving_an_unwanted_snapshot(events: list[Event]) ->
     assert not node.all(SaveSnapshot)
 
 
-@pytest.mark.parametrize(("seconds", "delay"), [(0, 5), (1, 5), (12, 13), (20, 3), (29, 2.5), (60, 5)])
-def test_agent_waits_for_the_step_and_then_saves_without_killing_ranks(seconds: float, delay: float) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "delay"), [(0, 5), (1, 5), (12, 13), (20, 3), (29, 2.5), (60, 5)]
+)
+def test_agent_waits_for_the_step_and_then_saves_without_killing_ranks(
+    seconds: float, delay: float
+) -> None:
     node = node_with_snapshot(has_ranks=True)
     node.receive(CheckpointCommitted(checkpoint="c", step=1, path="", bytes=1, seconds=seconds))
     terminate(node).tick(delay - 0.5)
@@ -108,7 +135,8 @@ def test_step_that_ends_during_a_save_is_saved_next() -> None:
 
 
 @pytest.mark.parametrize(
-    ("failed", "signaled", "limit"), [(False, True, 30), (True, True, 30), (True, False, SAVE_TIMEOUT)]
+    ("failed", "signaled", "limit"),
+    [(False, True, 30), (True, True, 30), (True, False, SAVE_TIMEOUT)],
 )
 def test_save_that_hangs_is_abandoned(failed: bool, signaled: bool, limit: float) -> None:
     node = node_with_snapshot(has_ranks=False)
@@ -125,7 +153,15 @@ def test_save_that_hangs_is_abandoned(failed: bool, signaled: bool, limit: float
 
 @pytest.mark.parametrize(
     ("seconds", "elapsed", "timeout"),
-    [(8, 1, 20), (20, 3, 0), (20, 18, 5), (40, 20, None), (None, 8, 2), (None, 35, None), (1, 35, None)],
+    [
+        (8, 1, 20),
+        (20, 3, 0),
+        (20, 18, 5),
+        (40, 20, None),
+        (None, 8, 2),
+        (None, 35, None),
+        (1, 35, None),
+    ],
 )
 def test_periodic_checkpoint_gives_way_when_only_one_fits(
     seconds: float | None, elapsed: float, timeout: float | None
@@ -136,7 +172,9 @@ def test_periodic_checkpoint_gives_way_when_only_one_fits(
 def test_parts_of_a_lost_node_are_written_from_their_replicas() -> None:
     held = {"a": (0, 1, 4, 5), "c": (2, 3, 4, 5)}
     copies = [
-        Copy(part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1)
+        Copy(
+            part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1
+        )
         for node, ranks in held.items()
         for rank in ranks
     ]

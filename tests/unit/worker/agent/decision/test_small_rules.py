@@ -9,7 +9,12 @@ from hypothesis import strategies as st
 from reknit.job.status.exit_status import describe_exit_code, signal_name
 from reknit.worker.agent.decision.broker_outage import OutageReporter
 from reknit.worker.agent.decision.exits import after_exit, backoff_seconds
-from reknit.worker.agent.decision.frozen_process import ProcessSample, StallState, StuckReport, update_stall
+from reknit.worker.agent.decision.frozen_process import (
+    ProcessSample,
+    StallState,
+    StuckReport,
+    update_stall,
+)
 from reknit.worker.agent.decision.state import next_incarnation
 from reknit.worker.process.environment import choose_threads, foreign_variables
 
@@ -55,7 +60,12 @@ def test_foreign_variables_are_those_of_other_launchers() -> None:
         "RANKING",
         "REKNIT_X",
     ]
-    assert foreign_variables(names) == ("MASTER_ADDR", "RANK", "SLURM_PROCID", "TORCHELASTIC_RUN_ID")
+    assert foreign_variables(names) == (
+        "MASTER_ADDR",
+        "RANK",
+        "SLURM_PROCID",
+        "TORCHELASTIC_RUN_ID",
+    )
 
 
 @pytest.mark.parametrize(
@@ -65,7 +75,12 @@ def test_foreign_variables_are_those_of_other_launchers() -> None:
         (3, False, False, "exited with code 3"),
         (-9, False, False, "killed by signal 9 (SIGKILL) from another process"),
         (-9, False, True, "killed by signal 9 (SIGKILL), probably out of memory"),
-        (-9, True, True, "killed by signal 9 (SIGKILL): out of memory, terminated by the kernel's OOM killer"),
+        (
+            -9,
+            True,
+            True,
+            "killed by signal 9 (SIGKILL): out of memory, terminated by the kernel's OOM killer",
+        ),
         (-11, False, True, "killed by signal 11 (SIGSEGV)"),
     ],
 )
@@ -90,7 +105,8 @@ def test_restart_backoff_is_exponential_and_capped() -> None:
         (1, False, False, 0, 1, "given_up", 0),  # The script failed at startup.
         (1, True, True, 0, 1, "again", 0),
         (1, True, True, 1, 1, "again", 0.5),
-        (1, False, True, 1, 1, "again", 0.5),  # An earlier incarnation had joined, so the failure may be transient.
+        # An earlier incarnation had joined, so the failure may be transient.
+        (1, False, True, 1, 1, "again", 0.5),
         (-9, False, False, 0, 1, "again", 0),  # A signal is not a script error.
         (143, False, False, 0, 1, "again", 0),  # The worker received SIGTERM before it joined.
         (75, False, False, 0, 1, "again", 0),  # The broker was unreachable.
@@ -101,13 +117,16 @@ def test_restart_backoff_is_exponential_and_capped() -> None:
         (-9, True, True, 20, 1, "again", 29),
         (-9, True, True, 2, 5, "again", 0),
         (-9, True, True, 20, 61, "again", 0),  # The backoff resets after a long healthy period.
-        (-9, False, True, 2, 61, "again", 1),  # Time spent before registering does not reset the backoff.
+        # Time spent before registering does not reset the backoff.
+        (-9, False, True, 2, 61, "again", 1),
     ],
 )
 def test_restart_policy_after_exit(
     code: int, registered: bool, ever: bool, failures: int, alive: float, verdict: str, pause: float
 ) -> None:
-    after = after_exit(code, registered=registered, ever_registered=ever, failures=failures, seconds_alive=alive)
+    after = after_exit(
+        code, registered=registered, ever_registered=ever, failures=failures, seconds_alive=alive
+    )
     assert (after.verdict, after.pause) == (verdict, pause)
 
 
@@ -122,7 +141,10 @@ def _notices(samples: list[ProcessSample]) -> list[tuple[int, StuckReport]]:
 
 def test_stopped_process_is_reported_once_and_cleared_once() -> None:
     samples = [ProcessSample("S")] * 2 + [ProcessSample("T")] * 8 + [ProcessSample("R")] * 3
-    assert _notices(samples) == [(5, StuckReport("T stopped", 0.75)), (10, StuckReport("R running", 2.0))]
+    assert _notices(samples) == [
+        (5, StuckReport("T stopped", 0.75)),
+        (10, StuckReport("R running", 2.0)),
+    ]
 
 
 def test_process_making_progress_in_disk_wait_is_not_stuck() -> None:
@@ -154,4 +176,7 @@ def test_broker_outage_and_recovery_are_reported_once() -> None:
         connected = not (2.0 <= at < 2.5 or 5.0 <= at < 15.0)
         if message := reporter.poll(connected, at):
             reports.append((at, message.partition(":")[0]))
-    assert reports == [(6.0, "no connection to the broker"), (15.0, "the broker is back after 10 s")]
+    assert reports == [
+        (6.0, "no connection to the broker"),
+        (15.0, "the broker is back after 10 s"),
+    ]

@@ -38,7 +38,11 @@ def test_nccl_is_rejected_without_cuda() -> None:
 
 @pytest.mark.parametrize(
     ("tensors", "words"),
-    [([], "none"), (CPU_TENSORS, "cpu"), ([torch.zeros(1), torch.zeros(1, device="meta")], "cpu, meta")],
+    [
+        ([], "none"),
+        (CPU_TENSORS, "cpu"),
+        ([torch.zeros(1), torch.zeros(1, device="meta")], "cpu, meta"),
+    ],
 )
 def test_nccl_requires_parameters_on_one_gpu(
     monkeypatch: pytest.MonkeyPatch, tensors: list[torch.Tensor], words: str
@@ -46,7 +50,9 @@ def test_nccl_requires_parameters_on_one_gpu(
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setattr("reknit._compat.torch_internals.missing_nccl_apis", list)
-    with pytest.raises(UsageError, match=f"all parameters on one cuda device, but they are on {words}"):
+    with pytest.raises(
+        UsageError, match=f"all parameters on one cuda device, but they are on {words}"
+    ):
         TransportChoice("nccl", tensors)
 
 

@@ -1,4 +1,6 @@
-"""Tests that the pipelined reduction of a process group gives the canonical sum for any assignment of slots."""
+"""Tests that the pipelined reduction of a process group gives the canonical sum for any assignment
+of slots.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +23,29 @@ from reknit.worker.ring.collective.all_reduce import Reduction, Route
 from reknit.worker.ring.collective.group_transport import OrderedReduce, outgoing_buckets
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
-SHAPE = Shape((Section("f4", 0, 400, gradients=True), Section("f8", 400, 448, gradients=True), Section("f8", 448, 472)))
+SHAPE = Shape(
+    (
+        Section("f4", 0, 400, gradients=True),
+        Section("f8", 400, 448, gradients=True),
+        Section("f8", 448, 472),
+    )
+)
 
 
 def gradients(slot: int) -> tuple[np.ndarray, np.ndarray]:
     rng = np.random.default_rng(slot)
-    return (rng.standard_normal(100) * 10.0 ** rng.integers(-3, 3, 100)).astype(np.float32), rng.standard_normal(6)
+    return (rng.standard_normal(100) * 10.0 ** rng.integers(-3, 3, 100)).astype(
+        np.float32
+    ), rng.standard_normal(6)
 
 
 def canonical_sum(slots: int, size: int) -> bytes:
     def total(section: int) -> bytes:
         values = [gradients(slot)[section] for slot in range(slots)]
-        blocks = [functools.reduce(np.add, values[first : first + size]) for first in range(0, slots, size)]
+        blocks = [
+            functools.reduce(np.add, values[first : first + size])
+            for first in range(0, slots, size)
+        ]
         return functools.reduce(np.add, blocks).tobytes()
 
     return total(0) + total(1)
@@ -45,7 +58,12 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
     def member(rank: int) -> OrderedReduce:
         before, count = sum(owned[:rank]), owned[rank] if rank < len(owned) else 0
         own = [
-            SlotSum(n, n + 1, SHAPE.empty(), torch.from_numpy(np.concatenate([g.view(np.uint8) for g in gradients(n)])))
+            SlotSum(
+                n,
+                n + 1,
+                SHAPE.empty(),
+                torch.from_numpy(np.concatenate([g.view(np.uint8) for g in gradients(n)])),
+            )
             for n in range(before, before + count)
         ]
         work = Reduction(
@@ -84,10 +102,14 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
     bucket=st.sampled_from([64, 136, 4096]),
     block_size=st.integers(1, 5),
 )
-def test_result_is_the_canonical_sum(owned: list[int], spares: int, bucket: int, block_size: int) -> None:
+def test_result_is_the_canonical_sum(
+    owned: list[int], spares: int, bucket: int, block_size: int
+) -> None:
     with mock.patch.object(group_transport, "BUCKET_BYTES", bucket):
         members = reduce_in_ring(owned, len(owned) + spares, block_size)
-    assert {member.total.numpy().tobytes() for member in members} == {canonical_sum(sum(owned), block_size)}
+    assert {member.total.numpy().tobytes() for member in members} == {
+        canonical_sum(sum(owned), block_size)
+    }
     for sender, receiver in itertools.pairwise(members[: len(owned)]):
         assert sender.sent == receiver.received != []
 
@@ -97,5 +119,10 @@ def test_each_bucket_crosses_each_link_once_per_phase(last: int, spares: int, co
     size = last + 1 + spares
     where = Route(0, last, size, 0, 1)
     ticks = range(count + 2 * size)
-    sent = [(n, tick - n) for tick in ticks for at in range(size) for n in outgoing_buckets(tick, at, where, count)]
+    sent = [
+        (n, tick - n)
+        for tick in ticks
+        for at in range(size)
+        for n in outgoing_buckets(tick, at, where, count)
+    ]
     assert sorted(sent) == [(n, way) for n in range(count) for way in range(last + size - 1)]

@@ -24,7 +24,10 @@ GBIT = 125e6
 def offers_of(nodes: Iterable[str], owned: Iterable[int], **fields: Any) -> list[Offer]:
     ranges = itertools.pairwise(itertools.accumulate(owned, initial=0))
     fields = {"servers": SERVERS} | fields
-    return [Offer(node, node, first, end, **fields) for node, (first, end) in zip(nodes, ranges, strict=False)]
+    return [
+        Offer(node, node, first, end, **fields)
+        for node, (first, end) in zip(nodes, ranges, strict=False)
+    ]
 
 
 def add(left: Any, right: Any, _target: object = None) -> Any:
@@ -45,7 +48,9 @@ def test_workers_and_server_evaluate_the_canonical_expression(
     blocks, passed_on, uploaded = Blocks(block_size, used), [], []
     for offer, role in zip(offers, plan.roles(offers, blocks, in_ring=in_ring), strict=True):
         assert role.incoming == tuple(slots for slots, _ in passed_on)
-        terms = passed_on + [(range(slot, slot + 1), slot) for slot in range(offer.first, min(offer.end, used))]
+        terms = passed_on + [
+            (range(slot, slot + 1), slot) for slot in range(offer.first, min(offer.end, used))
+        ]
         sums = {
             slots: blocks.sum([term for term in terms if term[0].start in slots], add)
             for slots in (*role.uploads, *role.outgoing)
@@ -53,9 +58,14 @@ def test_workers_and_server_evaluate_the_canonical_expression(
         uploaded += [(slots, sums[slots]) for slots in role.uploads]
         passed_on = [(slots, sums[slots]) for slots in role.outgoing]
 
-    described = Round(1, block_size, tuple(Term(0, slots.start, slots.stop) for slots, _ in uploaded), (0,), ())
+    described = Round(
+        1, block_size, tuple(Term(0, slots.start, slots.stop) for slots, _ in uploaded), (0,), ()
+    )
     described.check()
-    block_sums = [functools.reduce(add, range(used)[at : at + block_size]) for at in range(0, used, block_size)]
+    block_sums = [
+        functools.reduce(add, range(used)[at : at + block_size])
+        for at in range(0, used, block_size)
+    ]
     assert described.blocks.sum(uploaded, add) == functools.reduce(add, block_sums)
 
 
@@ -69,7 +79,9 @@ def test_every_prefix_of_the_chunks_is_divided_in_proportion_to_the_shares() -> 
     shares = {"slow": 0.125, "medium": 0.25, "fast": 0.625}
     assigned = plan.assign(80, shares)
     for count in range(0, 81, 8):
-        assert collections.Counter(assigned[:count]) == collections.Counter({n: count * s for n, s in shares.items()})
+        assert collections.Counter(assigned[:count]) == collections.Counter(
+            {n: count * s for n, s in shares.items()}
+        )
 
 
 @pytest.mark.parametrize(
@@ -85,7 +97,13 @@ def test_every_prefix_of_the_chunks_is_divided_in_proportion_to_the_shares() -> 
     ],
 )
 def test_auto_uses_servers_only_when_they_are_faster(
-    *, nodes: str, slots_each: int, block_size: int, servers: int, megabytes: float, uses_servers: bool
+    *,
+    nodes: str,
+    slots_each: int,
+    block_size: int,
+    servers: int,
+    megabytes: float,
+    uses_servers: bool,
 ) -> None:
     offers = offers_of(nodes, [slots_each] * len(nodes))
     rates = dict.fromkeys([LINKS, *list(SERVERS)[:servers]], GBIT)
@@ -95,9 +113,19 @@ def test_auto_uses_servers_only_when_they_are_faster(
 
 
 def test_shares_follow_the_bandwidth_of_each_machine() -> None:
-    servers = {"a": Connected(0, "x"), "b": Connected(1, "x"), "c": Connected(2, "y"), "failed": Connected(3, "z")}
+    servers = {
+        "a": Connected(0, "x"),
+        "b": Connected(1, "x"),
+        "c": Connected(2, "y"),
+        "failed": Connected(3, "z"),
+    }
     rates = {"a": GBIT, "b": GBIT, "c": 3 * GBIT, "failed": 0.0}
-    choice = plan.choose(offers_of("mn", [1, 1], servers=servers), Workload(1, 1, in_ring=True), rates, automatic=False)
+    choice = plan.choose(
+        offers_of("mn", [1, 1], servers=servers),
+        Workload(1, 1, in_ring=True),
+        rates,
+        automatic=False,
+    )
     assert choice.shares == {"a": 0.125, "b": 0.125, "c": 0.75}
 
 
@@ -106,7 +134,9 @@ def test_window_grows_with_the_bandwidth_of_a_connection() -> None:
     assert [plan.window(256 << 10, measured) for measured in rates] == [4, 2, 119]
 
 
-@pytest.mark.parametrize(("gbits", "kib"), [([0.01], 16), ([0.2] * 4, 32), ([1], 128), ([0.01, 10], 256)])
+@pytest.mark.parametrize(
+    ("gbits", "kib"), [([0.01], 16), ([0.2] * 4, 32), ([1], 128), ([0.01, 10], 256)]
+)
 def test_chunks_are_smaller_on_slow_links(gbits: list[float], kib: int) -> None:
     assert plan.chunk_size(1 << 30, [GBIT * rate for rate in gbits]) == kib << 10
 
@@ -120,7 +150,10 @@ def test_auto_ignores_servers_on_the_workers_machines() -> None:
 
 def test_server_is_used_only_when_it_works_for_all_workers() -> None:
     without_s0 = {name: connected for name, connected in SERVERS.items() if name != "s0"}
-    offers = [*offers_of("a", [1], failed=frozenset({"s3"})), *offers_of("b", [1], servers=without_s0)]
+    offers = [
+        *offers_of("a", [1], failed=frozenset({"s3"})),
+        *offers_of("b", [1], servers=without_s0),
+    ]
     assert plan.common_servers(offers) == ["s1", "s2"]
 
 

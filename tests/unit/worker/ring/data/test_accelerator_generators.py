@@ -11,7 +11,9 @@ from reknit.worker.process.global_generators import preserve_rng, seed_all
 
 
 class SeedOnlyModule:
-    """The module of an accelerator with two devices, whose generators can be seeded but not read."""
+    """The module of an accelerator with two devices, whose generators can be seeded but not
+    read.
+    """
 
     def __init__(self) -> None:
         self.states = [0, 1]
@@ -24,7 +26,9 @@ class SeedOnlyModule:
 
 
 class FullModule(SeedOnlyModule):
-    """The module of an accelerator that is initialized when the state of a generator is read, like CUDA."""
+    """The module of an accelerator that is initialized when the state of a generator is read, like
+    CUDA.
+    """
 
     initialized = False
 

@@ -1,4 +1,6 @@
-"""Tests that a stream partition yields the same samples wherever it is opened, even if its saved state is wrong."""
+"""Tests that a stream partition yields the same samples wherever it is opened, even if its saved
+state is wrong.
+"""
 
 from __future__ import annotations
 
@@ -43,12 +45,19 @@ class Numbers:
         return read(), lambda: at[0]
 
 
-def part(numbers: Numbers, marked: Callable[[int], bool] = lambda place: place % 5 == 0) -> PartitionReader:
+def part(
+    numbers: Numbers, marked: Callable[[int], bool] = lambda place: place % 5 == 0
+) -> PartitionReader:
     return PartitionReader(numbers.open, random.seed, marked)
 
 
-@given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), min_size=1, max_size=8), st.booleans())
-def test_any_range_can_be_read_in_any_order(requested: list[tuple[int, int]], shuffles: bool) -> None:
+@given(
+    st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), min_size=1, max_size=8),
+    st.booleans(),
+)
+def test_any_range_can_be_read_in_any_order(
+    requested: list[tuple[int, int]], shuffles: bool
+) -> None:
     expected = part(Numbers(33, shuffles=shuffles)).samples(0, 50)
     assert sorted(number for number, _ in expected) == list(range(33))
     one = part(Numbers(33, shuffles=shuffles))
@@ -67,14 +76,18 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
     numbers = Numbers(60, shuffles=shuffles)
     successor = part(numbers)
     assert successor.samples(30, 35, mark) == expected[30:35]
-    assert numbers.opened == 1 + shuffles, "a stream that resumes incorrectly must be reread from the start"
+    assert numbers.opened == 1 + shuffles, (
+        "a stream that resumes incorrectly must be reread from the start"
+    )
     assert successor.samples(36, 40, ResumePoint(35, "nonsense", 5, 1)) == expected[36:40], (
         "a sequential read must ignore the mark"
     )
 
 
 class Files(IterableDataset[Any]):
-    """An iterable dataset that optionally splits itself by `get_worker_info`, as in the PyTorch documentation."""
+    """An iterable dataset that optionally splits itself by `get_worker_info`, as in the PyTorch
+    documentation.
+    """
 
     def __init__(self, *, splits: bool) -> None:
         self.splits = splits
@@ -97,14 +110,18 @@ def test_stream_is_partitioned_only_if_it_splits_itself(*, splits: bool) -> None
 
 @pytest.mark.parametrize("start_method", [None, *START_METHODS])
 def test_stream_can_be_split_by_worker_init_fn(start_method: str | None) -> None:
-    processes: dict[str, Any] = {"num_workers": 2, "multiprocessing_context": start_method} if start_method else {}
+    processes: dict[str, Any] = (
+        {"num_workers": 2, "multiprocessing_context": start_method} if start_method else {}
+    )
     loader = DataLoader(RangeDataset(), batch_size=2, worker_init_fn=share, **processes)
     batches = batches_of(loader, micro_batch=None, slots=4, epochs=1, seed=0, collate=None)
     try:
         found = [batches.fetch(step, slot) for step in range(3) for slot in range(4)]
     finally:
         batches.close()
-    assert sorted(sample for batch in found if batch is not None for sample in batch.tolist()) == list(range(3, 26))
+    assert sorted(
+        sample for batch in found if batch is not None for sample in batch.tolist()
+    ) == list(range(3, 26))
 
 
 def test_split_that_ignores_num_workers_is_rejected() -> None:
@@ -126,15 +143,23 @@ def test_one_shot_iterator_and_empty_stream_are_rejected() -> None:
 def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"n": list(range(40))}).to_iterable_dataset(num_shards=4)
-    for stream in (rows, rows.shuffle(seed=1, buffer_size=6), rows.map(lambda row: {"n": row["n"] + 100})):
+    for stream in (
+        rows,
+        rows.shuffle(seed=1, buffer_size=6),
+        rows.map(lambda row: {"n": row["n"] + 100}),
+    ):
         split = Partitioner(stream, 4, random.seed)
         parts = [
-            PartitionReader(lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0)
+            PartitionReader(
+                lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0
+            )
             for n in range(4)
         ]  # type: ignore[misc]
         expected = [one.samples(0, 50) for one in parts]
         assert len({row["n"] for one in expected for row in one}) == 40
-        owner = PartitionReader(lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0)  # type: ignore[misc]
+        owner = PartitionReader(
+            lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0
+        )  # type: ignore[misc]
         owner.samples(2, 8)
         mark = owner.mark(4, 2)
         assert mark is not None

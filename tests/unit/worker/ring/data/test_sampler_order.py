@@ -1,4 +1,6 @@
-"""Tests that the sample order follows the loader's sampler, is the same for any start epoch, and matches torchrun."""
+"""Tests that the sample order follows the loader's sampler, is the same for any start epoch, and
+matches torchrun.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
 ROWS = list(range(37))
 
 
-def make_batches(loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0) -> LoaderBatches:
+def make_batches(
+    loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0
+) -> LoaderBatches:
     return batches_of_loader(loader, slots=slots, epochs=epochs, seed=seed)
 
 
@@ -49,7 +53,9 @@ class Buckets(Sampler[list[int]]):
         random.shuffle(self.order)
         batch: list[int] = []
         for i in sorted(self.order, key=lambda i: self.lengths[i] // 3):
-            if batch and sum(self.lengths[j] for j in batch) + self.lengths[i] > 20 + random.randrange(5):
+            if batch and sum(self.lengths[j] for j in batch) + self.lengths[
+                i
+            ] > 20 + random.randrange(5):
                 yield batch
                 batch = []
             batch.append(i)
@@ -84,10 +90,15 @@ SAMPLERS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("kind", SAMPLERS)
 def test_each_sample_appears_once_and_order_is_independent_of_start_epoch(kind: str) -> None:
-    one, late = make_batches(DataLoader(ROWS, **SAMPLERS[kind])), make_batches(DataLoader(ROWS, **SAMPLERS[kind]))  # type: ignore[arg-type]
+    one, late = (
+        make_batches(DataLoader(ROWS, **SAMPLERS[kind])),
+        make_batches(DataLoader(ROWS, **SAMPLERS[kind])),
+    )  # type: ignore[arg-type]
     epochs = [slots_of(one, epoch) for epoch in range(3)]
     random.seed(5)
-    assert slots_of(late, 2) == epochs[2], "the order must not depend on iterating over earlier epochs"
+    assert slots_of(late, 2) == epochs[2], (
+        "the order must not depend on iterating over earlier epochs"
+    )
     assert epochs[0] != epochs[1] != epochs[2]
     for epoch in epochs:
         assert sorted(itertools.chain(*epoch)) == ROWS
@@ -100,7 +111,9 @@ def test_sequential_sampler_with_drop_last() -> None:
 
 
 def test_weighted_sampler_repeats_samples() -> None:
-    batches = make_batches(DataLoader(ROWS, batch_size=8, sampler=WeightedRandomSampler([1.0, 9.0] + 35 * [0.0], 40)))  # type: ignore[arg-type]
+    batches = make_batches(
+        DataLoader(ROWS, batch_size=8, sampler=WeightedRandomSampler([1.0, 9.0] + 35 * [0.0], 40))
+    )  # type: ignore[arg-type]
     assert set(itertools.chain(*slots_of(batches, 0))) == {0, 1}
     drawn = batches.drawn(0)
     assert drawn is not None
@@ -150,7 +163,10 @@ def test_infinite_sampler_requires_step_count(processes: int) -> None:
     assert slots_of(late, 2) == epochs[2]
     plain = [itertools.islice(Endless(processes, rank), 60) for rank in range(processes)]
     batches = [list(iter(lambda it=it: tuple(itertools.islice(it, 5)), ())) for it in plain]  # type: ignore[misc]
-    assert list(itertools.chain(*epochs))[:12] == [batch for step in zip(*batches, strict=True) for batch in step][:12]
+    assert (
+        list(itertools.chain(*epochs))[:12]
+        == [batch for step in zip(*batches, strict=True) for batch in step][:12]
+    )
 
 
 def test_sampler_changes_take_effect_in_next_epoch() -> None:

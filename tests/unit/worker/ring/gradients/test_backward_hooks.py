@@ -1,4 +1,6 @@
-"""Tests that gradients copied during the backward pass equal those copied afterward and are never used too early."""
+"""Tests that gradients copied during the backward pass equal those copied afterward and are never
+used too early.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,16 @@ from torch import nn
 from reknit.worker.ring.gradients.flat_buffer import FlatLayout
 from reknit.worker.ring.gradients.overlap import STABLE_SLOTS
 from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, collect, expected, plain, tower, twice
+from support.worker.hooked_model import (
+    WARMUP_SLOTS,
+    WIDTH,
+    OverlapHarness,
+    collect,
+    expected,
+    plain,
+    tower,
+    twice,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +106,18 @@ def nan(model: nn.Module, step: int) -> None:
         (partial(Complicated, sparse=True), plain, 1),
         (partial(nn.Linear, WIDTH, WIDTH), plain, 1),
     ],
-    ids=["float", "bfloat16", "complex", "double", "two-backwards", "nan", "tied", "mixed", "sparse", "small"],
+    ids=[
+        "float",
+        "bfloat16",
+        "complex",
+        "double",
+        "two-backwards",
+        "nan",
+        "tied",
+        "mixed",
+        "sparse",
+        "small",
+    ],
 )
 @pytest.mark.filterwarnings("ignore:Complex modules")
 def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
@@ -106,7 +128,9 @@ def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
     for step, reference in enumerate(expected(model, script, steps)):
         harness.begin()
         assert harness.slot(script).tobytes() == reference, step
-    assert harness.early_chunks[:WARMUP_SLOTS] == [0] * WARMUP_SLOTS, "no chunk may be early during the warm-up"
+    assert harness.early_chunks[:WARMUP_SLOTS] == [0] * WARMUP_SLOTS, (
+        "no chunk may be early during the warm-up"
+    )
     assert harness.early_chunks[WARMUP_SLOTS:] == [early] * 3
     assert all(early_chunks < len(harness.cut) for early_chunks in harness.early_chunks), (
         "the trailer must wait until the slot is submitted"
@@ -182,9 +206,9 @@ def test_missing_gradient_delays_its_chunk_and_later_ones():
         assert harness.slot(script).tobytes() == reference
     usual = harness.early_chunks[WARMUP_SLOTS]
     assert 0 < harness.early_chunks[WARMUP_SLOTS + 1] < usual
-    assert harness.early_chunks[WARMUP_SLOTS + 2 : WARMUP_SLOTS + 1 + STABLE_SLOTS] == [0] * (STABLE_SLOTS - 1), (
-        "the warm-up must be repeated"
-    )
+    assert harness.early_chunks[WARMUP_SLOTS + 2 : WARMUP_SLOTS + 1 + STABLE_SLOTS] == [0] * (
+        STABLE_SLOTS - 1
+    ), "the warm-up must be repeated"
     assert harness.early_chunks[-1] == usual
     assert harness.broken == []
 
@@ -233,5 +257,6 @@ def test_parameter_can_be_frozen_mid_run(inside):
         if not inside:
             harness.model[3].requires_grad_(step < WARMUP_SLOTS + 1)
         assert harness.slot(script).tobytes() == reference
-    assert len(harness.broken) == inside  # Freezing inside a slot invalidates that slot's early chunks.
+    # Freezing inside a slot invalidates that slot's early chunks.
+    assert len(harness.broken) == inside
     assert harness.early_chunks[-1] > 0

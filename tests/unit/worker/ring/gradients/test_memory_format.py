@@ -1,4 +1,6 @@
-"""Tests that weights, gradients and optimizer state keep the same memory format, which fused optimizers require."""
+"""Tests that weights, gradients and optimizer state keep the same memory format, which fused
+optimizers require.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Tests for choosing the number of accumulation rounds per step from a schedule or from the gradient noise scale."""
+"""Tests for choosing the number of accumulation rounds per step from a schedule or from the
+gradient noise scale.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,19 @@ LARGEST = 16
 def steady(
     noise: NoiseEstimate, variance: float, signal: float, steps: int, largest: int = LARGEST
 ) -> list[NoiseEstimate]:
-    """Return the estimates after observing the exact expected norms for a constant signal and variance."""
+    """Return the estimates after observing the exact expected norms for a constant signal and
+    variance.
+    """
     found = []
     for _ in range(steps):
         count = noise.rounds * SLOTS
         noise = observe(
-            noise, each=signal + variance, mean=signal + variance / count, count=count, slots=SLOTS, largest=largest
+            noise,
+            each=signal + variance,
+            mean=signal + variance / count,
+            count=count,
+            slots=SLOTS,
+            largest=largest,
         )
         found.append(noise)
     return found
@@ -55,7 +64,12 @@ def test_estimates_of_variance_and_signal_are_unbiased() -> None:
 
 @given(scale=st.floats(0.01, 1e4), rounds=st.sampled_from([1, 2, 4, 8, 16]))
 def test_constant_noise_converges_to_stable_batch_size(scale: float, rounds: int) -> None:
-    seen = steady(NoiseEstimate(rounds=rounds), variance=scale, signal=1.0, steps=12 * MIN_STEPS_BETWEEN_CHANGES)
+    seen = steady(
+        NoiseEstimate(rounds=rounds),
+        variance=scale,
+        signal=1.0,
+        steps=12 * MIN_STEPS_BETWEEN_CHANGES,
+    )
     last = {noise.rounds for noise in seen[-6 * MIN_STEPS_BETWEEN_CHANGES :]}
     assert len(last) == 1, "the batch size oscillates"
     size, wanted = last.pop(), scale / SLOTS
@@ -64,7 +78,9 @@ def test_constant_noise_converges_to_stable_batch_size(scale: float, rounds: int
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e30), st.floats(0, 1e30)), max_size=60))
-def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(norms: list[tuple[float, float]]) -> None:
+def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(
+    norms: list[tuple[float, float]],
+) -> None:
     noise, since = NoiseEstimate(), 0
     for each, mean in norms:
         before = noise.rounds
@@ -81,21 +97,39 @@ def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(norms: list[t
     ("each", "mean", "count"),
     [(math.inf, 1.0, 4), (math.nan, math.nan, 4), (1.0, math.inf, 4), (1.0, 1.0, 1), (0, 0, 0)],
 )
-def test_uninformative_step_does_not_change_estimate(each: float, mean: float, count: float) -> None:
+def test_uninformative_step_does_not_change_estimate(
+    each: float, mean: float, count: float
+) -> None:
     noise = NoiseEstimate(2, 1.0, 2.0, 5)
     assert observe(noise, each=each, mean=mean, count=count, slots=SLOTS, largest=8) == noise
 
 
 def test_pure_noise_selects_largest_batch_and_no_noise_smallest() -> None:
-    assert steady(NoiseEstimate(), variance=1.0, signal=0.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == LARGEST
     assert (
-        steady(NoiseEstimate(rounds=16), variance=0.0, signal=1.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[-1].rounds == 1
+        steady(NoiseEstimate(), variance=1.0, signal=0.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES)[
+            -1
+        ].rounds
+        == LARGEST
+    )
+    assert (
+        steady(
+            NoiseEstimate(rounds=16), variance=0.0, signal=1.0, steps=5 * MIN_STEPS_BETWEEN_CHANGES
+        )[-1].rounds
+        == 1
     )
 
 
 @pytest.mark.parametrize(
     ("spec", "at", "rounds"),
-    [(1, 0, 1), (4, 0, 4), (4, 9, 4), ({0: 1, 10: 4}, 9, 1), ({10: 4, 0: 2}, 10, 4), ({10: 4}, 3, 1), ({}, 3, 1)],
+    [
+        (1, 0, 1),
+        (4, 0, 4),
+        (4, 9, 4),
+        ({0: 1, 10: 4}, 9, 1),
+        ({10: 4, 0: 2}, 10, 4),
+        ({10: 4}, 3, 1),
+        ({}, 3, 1),
+    ],
 )
 def test_schedule_gives_rounds_for_step_starting_at_index(spec: Any, at: int, rounds: int) -> None:
     assert rounds_at(parse_schedule(spec), at) == rounds

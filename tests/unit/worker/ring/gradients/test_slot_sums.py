@@ -40,7 +40,9 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
         return buffer
 
     monkeypatch.setattr(sums, "allocate", allocate_and_count)
-    with mock.patch.object(Shape, "empty", autospec=True, side_effect=Shape.empty) as allocate_on_host:
+    with mock.patch.object(
+        Shape, "empty", autospec=True, side_effect=Shape.empty
+    ) as allocate_on_host:
         for slot in range(32):
             model(torch.ones(4)).sum().backward()
             sums.add(slot, Blocks(block_size, 32), flat.shape, 1.0)
@@ -51,7 +53,9 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
 def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:
     model = torch.nn.Linear(4, 4)
     flat = FlatLayout(Tracked(model=model))
-    sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+    sums = SlotSums(
+        flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False
+    )
     blocks = Blocks(4, 8)
     for slot in (4, 5, 0, 1, 2, 3, 6, 7):
         model(torch.ones(4)).sum().backward()
@@ -63,11 +67,17 @@ def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-@pytest.mark.parametrize("values", [(1.0, math.nan, 1.0), (-math.inf, 1.0, math.inf), (3e38, 3e38, 1.0)])
-def test_only_a_slot_with_a_nonfinite_gradient_is_reported(dtype: torch.dtype, values: tuple[float, ...]) -> None:
+@pytest.mark.parametrize(
+    "values", [(1.0, math.nan, 1.0), (-math.inf, 1.0, math.inf), (3e38, 3e38, 1.0)]
+)
+def test_only_a_slot_with_a_nonfinite_gradient_is_reported(
+    dtype: torch.dtype, values: tuple[float, ...]
+) -> None:
     model = torch.nn.Linear(4, 4, dtype=dtype)
     flat = FlatLayout(Tracked(model=model))
-    sums = SlotSums(flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False)
+    sums = SlotSums(
+        flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False
+    )
     for slot, value in enumerate(values):
         model.bias.grad = torch.full_like(model.bias, value)
         is_finite = sums.add(slot, Blocks(), flat.shape, 1.0)

@@ -27,7 +27,9 @@ class MixedTensors(torch.nn.Module):
         self.wide = torch.nn.Parameter(torch.randn(3, dtype=torch.float64))
         self.wave = torch.nn.Parameter(torch.randn(4, dtype=torch.complex64))
         self.scalar = torch.nn.Parameter(torch.tensor(1.5))
-        self.image = torch.nn.Parameter(torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last))
+        self.image = torch.nn.Parameter(
+            torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last)
+        )
         self.gaps = torch.nn.Parameter(torch.randn(6, 6)[:, ::2])
         self.frozen = torch.nn.Parameter(torch.randn(3), requires_grad=False)
         self.none = torch.nn.Parameter(torch.empty(0, 3))
@@ -39,7 +41,9 @@ class MixedTensors(torch.nn.Module):
 
 def digest_of(tracked: Tracked) -> WeightsDigest:
     names = [name for name, _ in tracked.buffers()]
-    return WeightsDigest(tracked.parameters(), names, lambda: [tensor for _, tensor in tracked.buffers()])
+    return WeightsDigest(
+        tracked.parameters(), names, lambda: [tensor for _, tensor in tracked.buffers()]
+    )
 
 
 def _storage(tensor: torch.Tensor) -> memoryview:
@@ -55,7 +59,9 @@ def flip(tensor: torch.Tensor, index: int, bit: int) -> None:
     rest = index
     for d in reversed(range(tensor.dim())):
         rest, at[d] = divmod(rest, tensor.shape[d])
-    first = (tensor.storage_offset() + sum(i * s for i, s in zip(at, tensor.stride(), strict=True))) * size
+    first = (
+        tensor.storage_offset() + sum(i * s for i, s in zip(at, tensor.stride(), strict=True))
+    ) * size
     _storage(tensor)[first + bit // 8] ^= 1 << bit % 8
 
 
@@ -87,10 +93,14 @@ class AcceleratorParameter(torch.nn.Parameter):
 
 
 @pytest.mark.parametrize("kind", [torch.nn.Parameter, AcceleratorParameter])
-def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(kind: type[torch.nn.Parameter]) -> None:
+def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(
+    kind: type[torch.nn.Parameter],
+) -> None:
     torch.manual_seed(0)
     parameters = [kind(torch.randn(64, 64)) for _ in range(SPOTS)]
-    weights = WeightsDigest([(str(number), parameter) for number, parameter in enumerate(parameters)])
+    weights = WeightsDigest(
+        [(str(number), parameter) for number, parameter in enumerate(parameters)]
+    )
 
     def ballot(worker: str) -> Ballot:
         return Ballot(worker, weights.take(), sketch=weights.sketch())

@@ -32,7 +32,10 @@ def initialize(path: Path, **objects: Any) -> str:
 
 
 def same(a: nn.Module, b: nn.Module) -> bool:
-    return all(torch.equal(x, y) for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True))
+    return all(
+        torch.equal(x, y)
+        for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True)
+    )
 
 
 def files(directory: Path) -> dict[str, Path]:
@@ -41,16 +44,23 @@ def files(directory: Path) -> dict[str, Path]:
     weights = source.state_dict()
     optimizer = torch.optim.Adam(source.parameters())
     source(torch.ones(2, 3)).sum().backward()
-    torch.save({"epoch": 3, "state_dict": weights, "optimizer": optimizer.state_dict()}, directory / "a.ckpt")
+    torch.save(
+        {"epoch": 3, "state_dict": weights, "optimizer": optimizer.state_dict()},
+        directory / "a.ckpt",
+    )
     torch.save({f"module.{name}": value for name, value in weights.items()}, directory / "b.pt")
-    save_file({f"_orig_mod.{name}": value for name, value in weights.items()}, directory / "c.safetensors")
+    save_file(
+        {f"_orig_mod.{name}": value for name, value in weights.items()}, directory / "c.safetensors"
+    )
     dcp.save(
         {"app": {"model": weights, "optim": {"state": {0: {"m": torch.ones(1)}}}}},
         checkpoint_id=directory / "d",
         no_dist=True,
     )
     (directory / "e").mkdir()
-    save_file({"0.weight": weights["0.weight"]}, directory / "e" / "model-00001-of-00002.safetensors")
+    save_file(
+        {"0.weight": weights["0.weight"]}, directory / "e" / "model-00001-of-00002.safetensors"
+    )
     rest = {name: value for name, value in weights.items() if name != "0.weight"}
     save_file(rest, directory / "e" / "model-00002-of-00002.safetensors")
     parts = {name: f"model-0000{2 if name in rest else 1}-of-00002.safetensors" for name in weights}
@@ -64,7 +74,9 @@ def test_every_format_loads_same_weights(tmp_path: Path) -> None:
         model = net(2)
         optimizer = torch.optim.Adam(model.parameters())
         first = next(model.parameters())
-        assert initialize(path, model=model, optimizer=optimizer).startswith("initialized model from"), name
+        assert initialize(path, model=model, optimizer=optimizer).startswith(
+            "initialized model from"
+        ), name
         assert same(model, net(1)), name
         assert next(model.parameters()) is first, "parameters must be loaded in place"
 
@@ -91,7 +103,8 @@ def test_mismatched_names_and_shapes_are_listed(tmp_path: Path) -> None:
         initialize(path, model=model)
     assert same(model, net(2)), "the model must be unchanged"
     torch.save({"model": moved, "ema": weights}, path)
-    with pytest.raises(UsageError, match="missing"):  # The matching "ema" entry must not be used instead.
+    # The matching "ema" entry must not be used instead.
+    with pytest.raises(UsageError, match="missing"):
         initialize(path, model=model)
 
 
@@ -118,7 +131,9 @@ def test_copies_of_model_are_initialized_and_other_modules_are_not(tmp_path: Pat
     torch.save(net(1).state_dict(), tmp_path / "x.pt")
     model, teacher = net(2), net(3).requires_grad_(False)
     average, shadow = AveragedModel(model), copy.deepcopy(model).requires_grad_(False)
-    message = initialize(tmp_path / "x.pt", model=model, average=average, shadow=shadow, teacher=teacher)
+    message = initialize(
+        tmp_path / "x.pt", model=model, average=average, shadow=shadow, teacher=teacher
+    )
     assert "copies average, shadow" in message
     assert same(average.module, net(1))
     assert same(shadow, net(1))
@@ -150,7 +165,9 @@ def test_tied_weights_must_be_equal_in_file(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     model[1].weight = model[0].weight
     weights = {name: value.clone() for name, value in model.state_dict().items()}
-    torch.save({name: value for name, value in weights.items() if name != "1.weight"}, tmp_path / "x.pt")
+    torch.save(
+        {name: value for name, value in weights.items() if name != "1.weight"}, tmp_path / "x.pt"
+    )
     initialize(tmp_path / "x.pt", model=model)
     torch.save(weights | {"1.weight": torch.zeros(2, 2)}, tmp_path / "x.pt")
     with pytest.raises(ReknitError, match="tied to a different parameter"):
@@ -172,13 +189,19 @@ def test_optimizer_state_follows_the_parameters_and_needs_the_same_class(tmp_pat
     saved.step()
     path = save(tmp_path, 3, tracked=Tracked(net=source, adam=saved, best=1.0))
     model = net(2)
-    optimizer = torch.optim.Adam([{"params": model[2].parameters()}, {"params": [model[0].weight]}], lr=0.5)
+    optimizer = torch.optim.Adam(
+        [{"params": model[2].parameters()}, {"params": [model[0].weight]}], lr=0.5
+    )
     other = torch.optim.SGD(model[1].parameters(), momentum=0.9)
     message = initialize(path, model=model, optimizer=optimizer, other=other)
-    assert "loaded the state of optimizer for 3 of 3 parameters; other starts without state" in message
+    assert (
+        "loaded the state of optimizer for 3 of 3 parameters; other starts without state" in message
+    )
     for name in ("2.weight", "2.bias", "0.weight"):
         expected = saved.state[source.get_parameter(name)]
-        torch.testing.assert_close(optimizer.state[model.get_parameter(name)], expected, rtol=0, atol=0)
+        torch.testing.assert_close(
+            optimizer.state[model.get_parameter(name)], expected, rtol=0, atol=0
+        )
     assert [group["lr"] for group in optimizer.param_groups] == [0.5, 0.5]
     assert not other.state
 

@@ -1,4 +1,6 @@
-"""Tests that every PyTorch optimizer and scheduler continues identically after its state is transferred."""
+"""Tests that every PyTorch optimizer and scheduler continues identically after its state is
+transferred.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,19 @@ from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 
 OPTIMIZERS = [
-    *("ASGD", "Adadelta", "Adafactor", "Adagrad", "Adam", "AdamW", "Adamax", "LBFGS", "NAdam", "RAdam", "RMSprop"),
+    *(
+        "ASGD",
+        "Adadelta",
+        "Adafactor",
+        "Adagrad",
+        "Adam",
+        "AdamW",
+        "Adamax",
+        "LBFGS",
+        "NAdam",
+        "RAdam",
+        "RMSprop",
+    ),
     *("Rprop", "SGD"),
 ]
 
@@ -76,7 +90,8 @@ def bits(model: torch.nn.Module) -> list[float]:
 
 
 @pytest.mark.parametrize(
-    ("name", "tensor_lr"), [*((name, False) for name in OPTIMIZERS), *((n, True) for n in ("SGD", "Adam", "AdamW"))]
+    ("name", "tensor_lr"),
+    [*((name, False) for name in OPTIMIZERS), *((n, True) for n in ("SGD", "Adam", "AdamW"))],
 )
 def test_optimizer_continues_identically_after_transfer(name: str, tensor_lr: bool) -> None:
     kind = getattr(torch.optim, name)
@@ -85,7 +100,8 @@ def test_optimizer_continues_identically_after_transfer(name: str, tensor_lr: bo
         (
             m,
             kind(
-                [{"params": [m.weight]}, {"params": [m.bias], "lr": 0.05}], lr=torch.tensor(0.1) if tensor_lr else 0.1
+                [{"params": [m.weight]}, {"params": [m.bias], "lr": 0.05}],
+                lr=torch.tensor(0.1) if tensor_lr else 0.1,
             ),
         )
         if name != "LBFGS"
@@ -106,7 +122,9 @@ def test_scheduler_continues_identically_after_transfer(name: str) -> None:
     for _ in range(2):
         model = torch.nn.Linear(3, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        pair.append({"model": model, "optimizer": optimizer, "scheduler": SCHEDULERS[name](optimizer)})
+        pair.append(
+            {"model": model, "optimizer": optimizer, "scheduler": SCHEDULERS[name](optimizer)}
+        )
 
     def rates(objects: dict[str, Any], steps: int) -> list[float]:
         found = []

@@ -10,13 +10,24 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.worker.ring.training import restore
 
 
-def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts = [StoreUnreachable("no reply"), StoreUnreachable("disk full"), (None, ()), CheckpointError("damaged")]
+def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    attempts = [
+        StoreUnreachable("no reply"),
+        StoreUnreachable("disk full"),
+        (None, ()),
+        CheckpointError("damaged"),
+    ]
     monkeypatch.setattr("reknit.checkpoint.restore.latest_state", Mock(side_effect=attempts))
     monkeypatch.setattr(restore, "_RETRY_PAUSE", 0.0)
     errors: list[str] = []
-    found = restore.wait_for_latest_state("s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append)
+    found = restore.wait_for_latest_state(
+        "s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append
+    )
     assert found == (None, ())
     assert errors == ["no reply", "disk full"]
     with pytest.raises(CheckpointError, match="damaged"):
-        restore.wait_for_latest_state("s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append)
+        restore.wait_for_latest_state(
+            "s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append
+        )

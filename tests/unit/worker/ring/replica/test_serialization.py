@@ -29,12 +29,18 @@ class EveryTensor(nn.Module):
                 raw = torch.randint(0, 256, (*shape, ITEM_BYTES[name]), dtype=torch.uint8)
                 if dtype is torch.bool:
                     raw = raw % 2
-                value = raw.view(dtype).reshape(shape) if raw.numel() else torch.empty(shape, dtype=dtype)
+                value = (
+                    raw.view(dtype).reshape(shape)
+                    if raw.numel()
+                    else torch.empty(shape, dtype=dtype)
+                )
                 self.register_buffer(f"{name}_{len(shape)}_{value.numel()}", value)
         self.turned = nn.Parameter(torch.randn(4, 3).t())
         self.strided = nn.Parameter(torch.randn(10)[::2])
         self.frozen = nn.Parameter(torch.randn(2), requires_grad=False)
-        self.channels_last = nn.Parameter(torch.randn(1, 2, 3, 3).to(memory_format=torch.channels_last))
+        self.channels_last = nn.Parameter(
+            torch.randn(1, 2, 3, 3).to(memory_format=torch.channels_last)
+        )
         self.register_buffer("expanded", torch.randn(1, 3).expand(2, 3))
         self.register_buffer("conjugated", torch.randn(2, dtype=torch.complex64).conj())
         self.register_buffer("nothing", None)
@@ -72,7 +78,11 @@ def test_serialized_bytes_do_not_depend_on_previous_memory_contents() -> None:
 def test_parameters_are_changed_in_place_and_keep_their_gradients() -> None:
     donor, receiver = small(1), small(2)
     receiver(torch.randn(4, 3)).sum().backward()
-    before = {name: (id(p), p.grad.clone()) for name, p in receiver.named_parameters() if p.grad is not None}
+    before = {
+        name: (id(p), p.grad.clone())
+        for name, p in receiver.named_parameters()
+        if p.grad is not None
+    }
     send(Tracked(model=donor), Tracked(model=receiver))
     for name, parameter in receiver.named_parameters():
         assert id(parameter) == before[name][0]
@@ -162,14 +172,20 @@ def test_extra_state_of_modules_is_transferred() -> None:
 @pytest.mark.parametrize(
     ("donor", "receiver", "text"),
     [
-        (nn.Linear(2, 3), nn.Linear(3, 2), r"model\.weight is float32 \(2, 3\) .* but float32 \(3, 2\)"),
+        (
+            nn.Linear(2, 3),
+            nn.Linear(3, 2),
+            r"model\.weight is float32 \(2, 3\) .* but float32 \(3, 2\)",
+        ),
         (nn.Linear(2, 3), nn.Linear(2, 3).bfloat16(), r"model\.weight is bfloat16"),
         (nn.Linear(2, 3), nn.Linear(2, 3, bias=False), r"model\.bias is None in the model"),
         (nn.Linear(2, 3, bias=False), nn.Linear(2, 3), r"does not contain model\.bias"),
         (nn.Sequential(nn.Linear(2, 3)), nn.Linear(2, 3), r"does not contain model\.weight"),
     ],
 )
-def test_mismatched_model_is_rejected_before_any_change(donor: nn.Module, receiver: nn.Module, text: str) -> None:
+def test_mismatched_model_is_rejected_before_any_change(
+    donor: nn.Module, receiver: nn.Module, text: str
+) -> None:
     before = {name: p.clone() for name, p in receiver.named_parameters()}
     with pytest.raises(StateError, match=text):
         send(Tracked(model=donor), Tracked(model=receiver))
@@ -177,7 +193,10 @@ def test_mismatched_model_is_rejected_before_any_change(donor: nn.Module, receiv
 
 
 def test_saved_layer_that_the_model_lacks_is_rejected() -> None:
-    donor, receiver = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1)), nn.Sequential(nn.Linear(2, 3))
+    donor, receiver = (
+        nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1)),
+        nn.Sequential(nn.Linear(2, 3)),
+    )
     with pytest.raises(StateError, match=r'Unexpected key.*"1\.weight"'):
         send(Tracked(model=donor), Tracked(model=receiver))
 
@@ -248,7 +267,9 @@ def test_only_parameters_and_optimizer_state_are_steady() -> None:
     optimizer = two_groups(model)
     train(model, optimizer, 1)
     captured = capture(Tracked(m=model, o=optimizer, c=Custom(1)))
-    steady = {entry.path for entry, s in zip(captured.layout.entries, captured.steady, strict=True) if s}
+    steady = {
+        entry.path for entry, s in zip(captured.layout.entries, captured.steady, strict=True) if s
+    }
     assert all(p.startswith("o.") or p.endswith((".weight", ".bias")) for p in steady)
     rest = {entry.path for entry in captured.layout.entries} - steady
     assert rest == {"m.1.running_mean", "m.1.running_var", "m.1.num_batches_tracked", "c.tensor"}
@@ -285,7 +306,11 @@ def test_corrupted_layout_is_rejected() -> None:
         with pytest.raises(StateError, match=text):
             load(tracked, bad, data)
     with pytest.raises((WireError, StateError)):
-        load(tracked, Layout(entries=layout.entries, skeleton=b"\x93\x01\x02\x03", total=layout.total), data)
+        load(
+            tracked,
+            Layout(entries=layout.entries, skeleton=b"\x93\x01\x02\x03", total=layout.total),
+            data,
+        )
 
 
 def _moved(entry: Any, offset: int) -> Any:

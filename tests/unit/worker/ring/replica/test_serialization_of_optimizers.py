@@ -1,4 +1,6 @@
-"""Tests that optimizers, schedulers and scalers continue bitwise identically after a state transfer."""
+"""Tests that optimizers, schedulers and scalers continue bitwise identically after a state
+transfer.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
 @pytest.mark.parametrize("steps", [0, 1, 10])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.slow
-def test_training_continues_identically_after_transfer(name: str, steps: int, receiver_steps: int) -> None:
+def test_training_continues_identically_after_transfer(
+    name: str, steps: int, receiver_steps: int
+) -> None:
     donor, receiver = small(1), small(2)
     theirs, ours = OPTIMIZERS[name](donor), OPTIMIZERS[name](receiver)
     train(donor, theirs, steps)
@@ -118,7 +122,9 @@ SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
     "sequential": lambda o: lr_scheduler.SequentialLR(
         o, [lr_scheduler.LinearLR(o), lr_scheduler.StepLR(o, 2)], milestones=[3]
     ),
-    "chained": lambda o: lr_scheduler.ChainedScheduler([lr_scheduler.StepLR(o, 2), lr_scheduler.StepLR(o, 3)]),
+    "chained": lambda o: lr_scheduler.ChainedScheduler(
+        [lr_scheduler.StepLR(o, 2), lr_scheduler.StepLR(o, 3)]
+    ),
     "swa": lambda o: torch.optim.swa_utils.SWALR(o, swa_lr=0.05),
 }
 
@@ -143,10 +149,16 @@ def test_schedulers_continue_identically_after_transfer(name: str) -> None:
 def test_plateau_scheduler_and_scaler_are_transferred() -> None:
     donor, receiver = small(1), small(1)
     theirs, ours = two_groups(donor), two_groups(receiver)
-    plateau, other = lr_scheduler.ReduceLROnPlateau(theirs, patience=1), lr_scheduler.ReduceLROnPlateau(ours)
+    plateau, other = (
+        lr_scheduler.ReduceLROnPlateau(theirs, patience=1),
+        lr_scheduler.ReduceLROnPlateau(ours),
+    )
     for loss in (3.0, 2.0, 2.5, 2.5, 2.5):
         plateau.step(loss)
-    scaler, other_scaler = torch.amp.GradScaler("cpu", init_scale=512.0), torch.amp.GradScaler("cpu")
+    scaler, other_scaler = (
+        torch.amp.GradScaler("cpu", init_scale=512.0),
+        torch.amp.GradScaler("cpu"),
+    )
     disabled = torch.amp.GradScaler("cpu", enabled=False)
     send(
         Tracked(m=donor, o=theirs, p=plateau, g=scaler, d=disabled),

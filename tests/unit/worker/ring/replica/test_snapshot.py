@@ -1,4 +1,6 @@
-"""Tests that a snapshot holds the state of its step, even if the model changes during or after the copy."""
+"""Tests that a snapshot holds the state of its step, even if the model changes during or after the
+copy.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +149,9 @@ def test_no_buffer_is_kept_when_state_is_too_large() -> None:
 
 def test_partial_snapshot_holds_only_its_byte_range() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
-    part = snapshotter.begin(1, chain=1, generation=2, part=lambda total: range(4096, total)).result(30)
+    part = snapshotter.begin(
+        1, chain=1, generation=2, part=lambda total: range(4096, total)
+    ).result(30)
     assert (part.first, bytes(part.memory)) == (4096, bytes(take(snapshotter, 1).memory[4096:]))
 
 

@@ -1,4 +1,6 @@
-"""Tests that a single worker matches a plain PyTorch reference bitwise, including for unusual models."""
+"""Tests that a single worker matches a plain PyTorch reference bitwise, including for unusual
+models.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,14 @@ class Counting(nn.Module):
 
 
 def mlp() -> nn.Module:
-    return nn.Sequential(Counting(), nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(0.3), nn.Linear(16, 2))
+    return nn.Sequential(
+        Counting(),
+        nn.Linear(8, 16),
+        nn.BatchNorm1d(16),
+        nn.ReLU(),
+        nn.Dropout(0.3),
+        nn.Linear(16, 2),
+    )
 
 
 class Tied(nn.Module):
@@ -75,7 +84,9 @@ def seed_all(seed: int) -> None:
 
 
 def reference(model, make_optimizer, dataset) -> nn.Module:
-    """Train in plain PyTorch: sum per-slot gradients and buffers in fp32 in slot order, and divide once."""
+    """Train in plain PyTorch: sum per-slot gradients and buffers in fp32 in slot order, and divide
+    once.
+    """
     optimizer = make_optimizer(model)
     schedule = SampleSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
     for t in range(schedule.steps):
@@ -96,14 +107,22 @@ def reference(model, make_optimizer, dataset) -> nn.Module:
             F.cross_entropy(model(x).float(), y).backward()
             weight = len(ids) / MICRO
             now = [b.clone() for b in model.buffers()]
-            changed = [c or not torch.equal(n, o) for c, n, o in zip(changed, now, then, strict=True)]
+            changed = [
+                c or not torch.equal(n, o) for c, n, o in zip(changed, now, then, strict=True)
+            ]
             if s == 0:
                 ints = now
             parts = [None if p.grad is None else p.grad.float() for p in model.parameters()] + [
                 b.float() if b.is_floating_point() else None for b in now
             ]
-            parts = [None if p is None else (p * weight if weight != 1 else p.clone()) for p in parts]
-            total = parts if total is None else [b if a is None else a + b for a, b in zip(total, parts, strict=True)]
+            parts = [
+                None if p is None else (p * weight if weight != 1 else p.clone()) for p in parts
+            ]
+            total = (
+                parts
+                if total is None
+                else [b if a is None else a + b for a, b in zip(total, parts, strict=True)]
+            )
         n = len(list(model.parameters()))
         for p, g in zip(model.parameters(), total[:n], strict=True):
             p.grad = None if g is None else (g / divisor).to(p.dtype)
@@ -119,7 +138,9 @@ def through_reknit(model, make_optimizer, dataset, **options) -> nn.Module:
     with reknit.join(state) as ring:
         if any(isinstance(module, Counting) for module in model.modules()):
             ring.merge("*.mean", "mean")
-        for step in ring.steps(dataset, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3, **options):
+        for step in ring.steps(
+            dataset, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3, **options
+        ):
             for x, y in step:
                 step.backward(F.cross_entropy(model(x).float(), y))
             optimizer.step()
@@ -127,10 +148,14 @@ def through_reknit(model, make_optimizer, dataset, **options) -> nn.Module:
 
 
 def adamw(m):
-    return torch.optim.AdamW([p for p in m.parameters() if p.requires_grad], lr=0.01, weight_decay=0.1)
+    return torch.optim.AdamW(
+        [p for p in m.parameters() if p.requires_grad], lr=0.01, weight_decay=0.1
+    )
 
 
-@pytest.mark.parametrize("make", [mlp, Tied], ids=["batchnorm-dropout-buffers", "tied-frozen-unused"])
+@pytest.mark.parametrize(
+    "make", [mlp, Tied], ids=["batchnorm-dropout-buffers", "tied-frozen-unused"]
+)
 def test_training_matches_plain_torch_bitwise(make):
     torch.manual_seed(0)
     model = make()
@@ -146,7 +171,9 @@ def test_training_supports_other_dtypes(dtype):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2)).to(dtype)
     start = copy.deepcopy(model.state_dict())
-    trained = through_reknit(model, lambda m: torch.optim.SGD(m.parameters(), lr=0.1), data(dtype)).state_dict()
+    trained = through_reknit(
+        model, lambda m: torch.optim.SGD(m.parameters(), lr=0.1), data(dtype)
+    ).state_dict()
     assert all(t.dtype == dtype for t in trained.values())
     assert any(not torch.equal(start[n], trained[n]) for n in start)
     assert all(torch.isfinite(t).all() for t in trained.values())
@@ -157,7 +184,9 @@ def test_unused_parameter_has_no_gradient():
     model = Tied()
     through_reknit(model, adamw, data())
     assert model.unused.grad is None
-    assert torch.equal(model.unused, torch.ones(3)), "weight decay must not change an unused parameter"
+    assert torch.equal(model.unused, torch.ones(3)), (
+        "weight decay must not change an unused parameter"
+    )
 
 
 def test_constant_buffer_is_unchanged():
@@ -177,7 +206,9 @@ def test_nan_reaches_every_gradient_and_the_loss():
     losses = []
     state = reknit.State(model=model)
     with reknit.join(state) as ring:
-        for step in ring.steps(TensorDataset(x, y), micro_batch=MICRO, slots=SLOTS, epochs=1, seed=3):
+        for step in ring.steps(
+            TensorDataset(x, y), micro_batch=MICRO, slots=SLOTS, epochs=1, seed=3
+        ):
             for bx, by in step:
                 step.backward(F.cross_entropy(model(bx), by))
             losses.append(step.loss)
@@ -188,7 +219,9 @@ def test_nan_reaches_every_gradient_and_the_loss():
 
 def test_sparse_gradients_are_reduced_like_dense_ones():
     g = torch.Generator().manual_seed(1)
-    ids = TensorDataset(torch.randint(0, 9, (SAMPLES, 3), generator=g), torch.randint(0, 2, (SAMPLES,), generator=g))
+    ids = TensorDataset(
+        torch.randint(0, 9, (SAMPLES, 3), generator=g), torch.randint(0, 2, (SAMPLES,), generator=g)
+    )
     results = []
     for sparse in (False, True):
         torch.manual_seed(0)
@@ -208,7 +241,9 @@ def test_sparse_gradients_are_reduced_like_dense_ones():
 
 def test_non_contiguous_parameters_and_gradients():
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Flatten(), nn.Linear(16, 2)).to(memory_format=torch.channels_last)
+    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Flatten(), nn.Linear(16, 2)).to(
+        memory_format=torch.channels_last
+    )
     twin = copy.deepcopy(model)
     x, y = torch.randn(SAMPLES, 1, 4, 4), data().tensors[1]
     sgd = lambda m: torch.optim.SGD(m.parameters(), lr=0.1)  # noqa: E731

@@ -11,7 +11,9 @@ from reknit.worker.process import current_session
 from reknit.worker.ring.training import process_main
 
 
-def test_drain_signal_is_not_lost_when_import_swallows_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drain_signal_is_not_lost_when_import_swallows_exception(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise the other workers would wait for this worker, assuming that it is still syncing."""
     monkeypatch.setattr(current_session, "_asked_to_leave", False)
     with contextlib.suppress(SystemExit):

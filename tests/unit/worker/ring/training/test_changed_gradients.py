@@ -1,4 +1,6 @@
-"""Tests that the ring never sums stale gradients when the script changes them after they were copied."""
+"""Tests that the ring never sums stale gradients when the script changes them after they were
+copied.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,15 @@ from torch import nn
 
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import SlotSum
-from support.worker.hooked_model import WARMUP_SLOTS, WIDTH, OverlapHarness, expected, plain, tower, twice
+from support.worker.hooked_model import (
+    WARMUP_SLOTS,
+    WIDTH,
+    OverlapHarness,
+    expected,
+    plain,
+    tower,
+    twice,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -125,7 +135,9 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
 def test_change_before_any_chunk_is_taken_does_not_break_ring():
     harness = OverlapHarness(tower())
     references = expected(
-        tower(), lambda model, step: (clipped if step == WARMUP_SLOTS else plain)(model, step), WARMUP_SLOTS + 2
+        tower(),
+        lambda model, step: (clipped if step == WARMUP_SLOTS else plain)(model, step),
+        WARMUP_SLOTS + 2,
     )
     harness.ready_chunks = lambda: 0  # The ring thread takes no chunks.
     for step, reference in enumerate(references):

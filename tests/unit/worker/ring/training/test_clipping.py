@@ -1,4 +1,6 @@
-"""Tests for where `ring.clip_grad_norm_` may be called and that it behaves like PyTorch's function."""
+"""Tests for where `ring.clip_grad_norm_` may be called and that it behaves like PyTorch's
+function.
+"""
 
 from __future__ import annotations
 

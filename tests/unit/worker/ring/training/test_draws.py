@@ -16,12 +16,17 @@ from reknit.job.sampling.sample_order import SampleSchedule
 def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
     drawn: list[Any] = []
     model = nn.Linear(2, 1)
-    state = reknit.State(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters(), lr=0.1)))
+    state = reknit.State(
+        model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
+    )
     with reknit.join(state) as ring:
         for step in ring.steps(None, steps=3, slots=2, seed=4):
             for draw in step:
                 batch = torch.randn(5, 2)
-                same = torch.equal(torch.randn(3, generator=draw.generator), torch.randn(3, generator=draw.generator))
+                same = torch.equal(
+                    torch.randn(3, generator=draw.generator),
+                    torch.randn(3, generator=draw.generator),
+                )
                 drawn.append((draw.number, draw.seed, float(batch.sum()), draw.rng.random(), same))
                 step.backward(model(batch).mean())
             optimizer.step()
@@ -40,7 +45,9 @@ def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
         ({"steps": 0}, "must be at least 1"),
     ],
 )
-def test_invalid_options_without_dataset_are_rejected(options: dict[str, Any], message: str) -> None:
+def test_invalid_options_without_dataset_are_rejected(
+    options: dict[str, Any], message: str
+) -> None:
     state = reknit.State(model=nn.Linear(1, 1))
     with reknit.join(state) as ring, pytest.raises(UsageError, match=message):
         ring.steps(None, **options)

@@ -1,4 +1,6 @@
-"""Tests that weighted losses (tokens, filtered batches, partial micro-batches) match the mean over the whole step."""
+"""Tests that weighted losses (tokens, filtered batches, partial micro-batches) match the mean over
+the whole step.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ Whole = Callable[[nn.Module, list[Any]], torch.Tensor]
 
 
 def compare(dataset: Any, in_slot: InSlot, whole: Whole, **more: Any) -> None:
-    """Train, and compare each step's gradient and loss with those computed from the whole step at once."""
+    """Train, and compare each step's gradient and loss with those computed from the whole step at
+    once.
+    """
     torch.manual_seed(0)
     model = nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -74,7 +78,10 @@ def counted(step: Any, model: nn.Module, batch: Any) -> None:
     x, y = batch
     y = y.masked_fill(x[:, 0] < 0, -100)
     step.backward(F.cross_entropy(model(x), y), weight=(y >= 0).sum())
-    step.log(right=(model(x).argmax(1)[y >= 0] == y[y >= 0]).float().mean(), first=(x[:, 0].sum(), len(x)))
+    step.log(
+        right=(model(x).argmax(1)[y >= 0] == y[y >= 0]).float().mean(),
+        first=(x[:, 0].sum(), len(x)),
+    )
 
 
 def counted_together(model: nn.Module, seen: list[Any]) -> torch.Tensor:
@@ -105,7 +112,8 @@ def test_metrics_use_loss_weight_or_their_own_count() -> None:
 def test_micro_batch_can_be_split_into_weighted_parts() -> None:
     def parts(step: Any, model: nn.Module, batch: Any) -> None:
         x, y = batch
-        for part in (slice(0, 1), slice(1, 5), slice(5, 9)):  # The last part can be empty, with a NaN loss.
+        # The last part can be empty, with a NaN loss.
+        for part in (slice(0, 1), slice(1, 5), slice(5, 9)):
             step.backward(F.cross_entropy(model(x[part]), y[part]), weight=len(x[part]))
 
     compare(Rows(), parts, together)
@@ -121,10 +129,16 @@ def test_unweighted_second_term_uses_weight_of_first() -> None:
         else:
             step.skip()
 
-    compare(Rows(), terms, lambda model, seen: counted_together(model, seen) + 0.1 * model.weight.square().sum())
+    compare(
+        Rows(),
+        terms,
+        lambda model, seen: counted_together(model, seen) + 0.1 * model.weight.square().sum(),
+    )
 
 
-@pytest.mark.parametrize("missing", [lambda i: i % 5 == 0, lambda i: i % 7 != 0], ids=["a fifth", "most"])
+@pytest.mark.parametrize(
+    "missing", [lambda i: i % 5 == 0, lambda i: i % 7 != 0], ids=["a fifth", "most"]
+)
 def test_batch_shrunk_by_collate_is_weighted_by_actual_size(
     missing: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,7 +155,10 @@ def test_evaluation_weights_batches_by_actual_size() -> None:
         steps = ring.steps(Rows(), micro_batch=6)
         next(steps)
         found = ring.evaluate(
-            Rows(lambda i: i % 7 != 0), lambda b: {"first": b[0][:, 0].mean()}, micro_batch=6, collate=keep
+            Rows(lambda i: i % 7 != 0),
+            lambda b: {"first": b[0][:, 0].mean()},
+            micro_batch=6,
+            collate=keep,
         )
         assert found["first"] == pytest.approx(float(X[::7, 0].mean()), rel=1e-5)
 
@@ -151,14 +168,22 @@ def test_evaluation_weights_batches_by_actual_size() -> None:
     [
         (lambda step, loss: step.backward(loss(), weight=-1), "invalid loss weight -1"),
         (lambda step, loss: step.backward(loss(), weight=float("nan")), "invalid loss weight nan"),
-        (lambda step, loss: step.backward(loss(), weight=torch.ones(2)), "'weight' is a tensor of shape"),
+        (
+            lambda step, loss: step.backward(loss(), weight=torch.ones(2)),
+            "'weight' is a tensor of shape",
+        ),
         (lambda step, loss: step.backward(loss().expand(3), weight=1), "the loss must be a scalar"),
-        (lambda step, loss: [step.backward(loss(), weight=w) for w in (1, 2, None)], "with and without a weight"),
+        (
+            lambda step, loss: [step.backward(loss(), weight=w) for w in (1, 2, None)],
+            "with and without a weight",
+        ),
     ],
 )
 def test_invalid_weight_is_rejected(call_backward: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        compare(Rows(), lambda step, model, b: call_backward(step, lambda: model(b[0]).mean()), together)
+        compare(
+            Rows(), lambda step, model, b: call_backward(step, lambda: model(b[0]).mean()), together
+        )
 
 
 T = torch.zeros

@@ -1,4 +1,6 @@
-"""Tests for which modules that modify weights or buffers in forward are supported and which are rejected."""
+"""Tests for which modules that modify weights or buffers in forward are supported and which are
+rejected.
+"""
 
 from __future__ import annotations
 
@@ -71,8 +73,12 @@ def test_standard_module_is_supported(name: str) -> None:
 
 
 def test_embedding_with_max_norm_is_rejected() -> None:
-    """`max_norm` modifies the rows that a micro-batch uses, so each worker would modify different rows."""
+    """`max_norm` modifies the rows that a micro-batch uses, so each worker would modify different
+    rows.
+    """
     model = WithEmbedding(nn.Identity())
     model.words = nn.Embedding(7, 6, max_norm=0.5)
-    with pytest.raises(UsageError, match=r"inside the loop over the micro-batches: model\.words\.weight"):
+    with pytest.raises(
+        UsageError, match=r"inside the loop over the micro-batches: model\.words\.weight"
+    ):
         train(model)

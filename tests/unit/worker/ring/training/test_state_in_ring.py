@@ -30,7 +30,9 @@ def test_steps_need_a_state() -> None:
         reknit.join(nn.Linear(2, 1))
 
 
-@pytest.mark.parametrize("option", [{"snapshot_every": 5}, {"on_resize": print}, {"skip_restore_check": ["best"]}])
+@pytest.mark.parametrize(
+    "option", [{"snapshot_every": 5}, {"on_resize": print}, {"skip_restore_check": ["best"]}]
+)
 def test_options_of_restart_mode_are_rejected(option: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=f"no meaning in ring mode: {next(iter(option))}"):
         reknit.join(reknit.State(best=0.0, **option))
@@ -45,8 +47,12 @@ def test_loop_is_rejected_after_joining() -> None:
 def test_ring_worker_gets_no_warning_and_no_loop(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    context = WorkerContext(endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1)
-    monkeypatch.setenv(WORKER, msgspec.json.encode(msgspec.structs.replace(context, mode="ring")).decode())
+    context = WorkerContext(
+        endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1
+    )
+    monkeypatch.setenv(
+        WORKER, msgspec.json.encode(msgspec.structs.replace(context, mode="ring")).decode()
+    )
     state = reknit.State(model=nn.Linear(2, 1))
     assert not capsys.readouterr().err
     with pytest.raises(UsageError, match="not available in ring mode"):
@@ -59,7 +65,11 @@ def test_only_plain_values_can_be_assigned_during_training() -> None:
         state.model = nn.Linear(2, 1)
         ring.steps(ROWS, micro_batch=2)
         state.best, state.losses = 1.0, []
-        for name, value in [("model", nn.Linear(2, 1)), ("model", None), ("rng", torch.Generator())]:
+        for name, value in [
+            ("model", nn.Linear(2, 1)),
+            ("model", None),
+            ("rng", torch.Generator()),
+        ]:
             with pytest.raises(UsageError, match=rf"state\.{name} cannot be assigned"):
                 setattr(state, name, value)
 
@@ -68,7 +78,9 @@ def test_plain_values_are_transferred_and_generators_are_not() -> None:
     losses: list[float] = []
     generator = torch.Generator().manual_seed(2)
     receiver = Tracked(best=0.0, losses=losses, rng=generator)
-    send(Tracked(best=0.5, losses=[1.0], late="new", rng=torch.Generator().manual_seed(1)), receiver)
+    send(
+        Tracked(best=0.5, losses=[1.0], late="new", rng=torch.Generator().manual_seed(1)), receiver
+    )
     assert receiver.items.plain_values() == {"best": 0.5, "losses": [1.0], "late": "new"}
     assert losses == [1.0]
     assert generator.initial_seed() == 2

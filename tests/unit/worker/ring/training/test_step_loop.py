@@ -1,4 +1,6 @@
-"""The step loop calls its hooks in the documented order, and compares only the slots that it has digested."""
+"""The step loop calls its hooks in the documented order, and compares only the slots that it has
+digested.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,11 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
         step = next(ring.steps(torch.ones(1, 1), micro_batch=1, slots=1))
         loop: Any = ring._session.loop
         send = loop.driver.send
-        patch.setattr(loop.driver, "send", lambda e: sent.append(e) if isinstance(e, ev.SlotAudited) else send(e))
+        patch.setattr(
+            loop.driver,
+            "send",
+            lambda e: sent.append(e) if isinstance(e, ev.SlotAudited) else send(e),
+        )
         patch.setattr(loop.driver, "is_audited", lambda *_: selected_at_start)
         for _ in loop._compute_redundant_slot(step, 0, 0):
             patch.setattr(loop.driver, "is_audited", lambda *_: True)

@@ -23,7 +23,10 @@ def restore_defaults():
 
 
 def train(*, dtype: torch.dtype | None, device: str | None, at: int) -> list[torch.Tensor]:
-    """Train and return the weights and moments. The defaults change at step `at`, or before `join` if it is -1."""
+    """Train and return the weights and moments.
+
+    The defaults change at step `at`, or before `join` if it is -1.
+    """
     torch.manual_seed(0)
     x, held = torch.randn(64, 8), contextlib.ExitStack()
     data = TensorDataset(x, (x.sum(1) > 0).long())
@@ -52,7 +55,9 @@ def train(*, dtype: torch.dtype | None, device: str | None, at: int) -> list[tor
 
 
 @pytest.mark.parametrize("at", [-1, 3])
-@pytest.mark.parametrize(("dtype", "device"), [(torch.float64, None), (torch.bfloat16, None), (None, "meta")])
+@pytest.mark.parametrize(
+    ("dtype", "device"), [(torch.float64, None), (torch.bfloat16, None), (None, "meta")]
+)
 def test_changing_defaults_does_not_change_results(dtype, device, at):
     usual = train(dtype=None, device=None, at=-1)
     other = train(dtype=dtype, device=device, at=at)

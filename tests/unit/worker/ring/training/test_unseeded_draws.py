@@ -1,4 +1,6 @@
-"""Tests that unseeded random numbers are identical within a run and across runs with the same seed."""
+"""Tests that unseeded random numbers are identical within a run and across runs with the same
+seed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Tests that unusual training loops either match plain PyTorch or are rejected early with the actual cause."""
+"""Tests that unusual training loops either match plain PyTorch or are rejected early with the
+actual cause.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(script_misuse, "_warned", set())
 
 
-def updates_teacher(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_place: bool = False) -> None:
+def updates_teacher(
+    step: Any, model: nn.Module, optimizer: torch.optim.Optimizer, in_place: bool = False
+) -> None:
     """Update a moving average for each micro-batch, as momentum encoders do in forward."""
     for batch in step:
         backward(step, model, batch)
@@ -40,7 +44,9 @@ def updates_teacher(step: Any, model: nn.Module, optimizer: torch.optim.Optimize
 # Supported loops
 
 
-def wrapped(wrap: Callable[[Any], Iterator[Any]]) -> Callable[[Any, nn.Module, torch.optim.Optimizer], None]:
+def wrapped(
+    wrap: Callable[[Any], Iterator[Any]],
+) -> Callable[[Any, nn.Module, torch.optim.Optimizer], None]:
     def in_step(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for batch in wrap(step):
             backward(step, model, batch)
@@ -65,7 +71,9 @@ def breaks_and_restarts(step: Any, model: nn.Module, optimizer: torch.optim.Opti
 def by_autograd(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for x, y in step:
         parameters = list(model.parameters())
-        for p, g in zip(parameters, torch.autograd.grad(F.cross_entropy(model(x), y), parameters), strict=True):
+        for p, g in zip(
+            parameters, torch.autograd.grad(F.cross_entropy(model(x), y), parameters), strict=True
+        ):
             p.grad = g
     optimizer.step()
 
@@ -99,7 +107,9 @@ def in_a_closure(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) 
     ],
     ids=["enumerate", "zip", "peek", "break and back", "autograd.grad", "loss.backward", "closure"],
 )
-def test_supported_loop_gives_same_weights(loop_body: Callable[[Any, nn.Module, torch.optim.Optimizer], None]) -> None:
+def test_supported_loop_gives_same_weights(
+    loop_body: Callable[[Any, nn.Module, torch.optim.Optimizer], None],
+) -> None:
     assert equal(train(loop_body), train(plain))
 
 
@@ -114,7 +124,9 @@ def accumulates_over_steps(step: Any, model: nn.Module, optimizer: torch.optim.O
         optimizer.zero_grad()
 
 
-def accumulates_from_second_step(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def accumulates_from_second_step(
+    step: Any, model: nn.Module, optimizer: torch.optim.Optimizer
+) -> None:
     for batch in step:
         backward(step, model, batch)
     if step.index % 2 == 0:
@@ -171,7 +183,9 @@ def suppresses_usage_error(step: Any, model: nn.Module, optimizer: torch.optim.O
         steps_in_the_loop(step, model, optimizer)
 
 
-def reads_loss_without_step_backward(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def reads_loss_without_step_backward(
+    step: Any, model: nn.Module, optimizer: torch.optim.Optimizer
+) -> None:
     calls_loss_backward(step, model, optimizer)
     float(step.loss)
 
@@ -180,7 +194,10 @@ def reads_loss_without_step_backward(step: Any, model: nn.Module, optimizer: tor
     ("loop_body", "why"),
     [
         (accumulates_over_steps, "no optimizer used the gradient of step 0.*does not accumulate"),
-        (accumulates_from_second_step, "no optimizer used the gradient of step 1.*does not accumulate"),
+        (
+            accumulates_from_second_step,
+            "no optimizer used the gradient of step 1.*does not accumulate",
+        ),
         (backward_after_the_loop, "requested the next micro-batch of step 0"),
         (manual_update_after_loop, "weights changed after step 0"),
         (zeroes_too_early, "no tracked parameter received a gradient in step 0"),
@@ -188,7 +205,10 @@ def reads_loss_without_step_backward(step: Any, model: nn.Module, optimizer: tor
         (steps_in_the_loop, "parameters were changed inside the loop"),
         (leaves_early, "left early"),
         (updates_teacher, r"changed inside the loop over the micro-batches: teacher\.0\.weight"),
-        (functools.partial(updates_teacher, in_place=True), r"changed inside the loop.*: teacher\.0\.weight"),
+        (
+            functools.partial(updates_teacher, in_place=True),
+            r"changed inside the loop.*: teacher\.0\.weight",
+        ),
         (reads_loss_without_step_backward, "did not call step.backward"),
     ],
 )
@@ -241,7 +261,9 @@ def test_deliberately_dropped_gradient_is_allowed(capsys: pytest.CaptureFixture[
 
 
 def two_optimizers(after: Callable[[Any, Any, Any], None], **more: Any) -> None:
-    """Train with a separate optimizer for the last layer, calling `after` at the end of each step."""
+    """Train with a separate optimizer for the last layer, calling `after` at the end of each
+    step.
+    """
     model = net()
     first, second = (torch.optim.SGD(model[n].parameters(), lr=0.1) for n in (0, 2))  # type: ignore[index]
     state = reknit.State(model=model, first=first, second=second)
@@ -283,7 +305,9 @@ def never_zeroes(step: Any, first: Any, second: Any) -> None:
 
 @pytest.mark.parametrize("after", [zeroes_after_its_step, zeroes_by_hand])
 def test_accumulating_gradients_across_steps_is_rejected(after: Any) -> None:
-    with pytest.raises(UsageError, match=r"second did not step in step 0, .* not included in step 1"):
+    with pytest.raises(
+        UsageError, match=r"second did not step in step 0, .* not included in step 1"
+    ):
         two_optimizers(after)
 
 
@@ -314,8 +338,12 @@ def twice(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     optimizer.step()
 
 
-@pytest.mark.parametrize(("loop_body", "words"), [(clips, "modifies gradients"), (sums, "is a sum"), (twice, "")])
-def test_suspicious_loop_warns_once(loop_body: Any, words: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("loop_body", "words"), [(clips, "modifies gradients"), (sums, "is a sum"), (twice, "")]
+)
+def test_suspicious_loop_warns_once(
+    loop_body: Any, words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     train(loop_body)
     stderr = capsys.readouterr().err
     assert stderr.count("reknit:") == bool(words)

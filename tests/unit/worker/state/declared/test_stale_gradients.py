@@ -11,7 +11,9 @@ from reknit.worker.state.declared.optimizer_steps import OptimizerSteps
 from reknit.worker.state.declared.stale_gradients import describe_stale
 
 
-def advice(calls: str, *, width: int = 512, frozen: int = 0, has_second_optimizer: bool = False) -> str | None:
+def advice(
+    calls: str, *, width: int = 512, frozen: int = 0, has_second_optimizer: bool = False
+) -> str | None:
     model = torch.nn.Linear(width, width)
     optimizer = torch.optim.AdamW(model.parameters())
     values = {"model": model, "optimizer": optimizer, "frozen": torch.empty(frozen)}
@@ -36,7 +38,13 @@ def test_applied_gradients_are_reported_with_their_share() -> None:
 
 
 @pytest.mark.parametrize(
-    "calls", ["backward step zero_grad", "backward", "backward step zero_grad backward", "backward step backward"]
+    "calls",
+    [
+        "backward step zero_grad",
+        "backward",
+        "backward step zero_grad backward",
+        "backward step backward",
+    ],
 )
 def test_cleared_or_accumulated_gradients_are_not_reported(calls: str) -> None:
     assert advice(calls) is None

@@ -21,7 +21,13 @@ def transfer(iterable: object, resizable: Any = False, **facts: bool) -> Transfe
 
 
 def test_loops_over_steps_keep_their_count() -> None:
-    for steps in range(9), [1], itertools.count(), tqdm(range(9), disable=True), itertools.takewhile(bool, range(9)):
+    for steps in (
+        range(9),
+        [1],
+        itertools.count(),
+        tqdm(range(9), disable=True),
+        itertools.takewhile(bool, range(9)),
+    ):
         assert transfer(steps) is Transfer.COUNT
 
 
@@ -36,7 +42,9 @@ def test_stream_keeps_the_size_unless_it_is_declared() -> None:
 
 def test_enclosing_loop_keeps_the_size_only_when_it_reads_data() -> None:
     assert transfer(object(), encloses_loops=True) is Transfer.COUNT
-    assert transfer(object(), resizable=True, encloses_loops=True, has_dataset=True) is Transfer.NONE
+    assert (
+        transfer(object(), resizable=True, encloses_loops=True, has_dataset=True) is Transfer.NONE
+    )
 
 
 def test_count_covers_the_same_fraction_of_the_epoch() -> None:
@@ -52,9 +60,17 @@ def test_invalid_declaration_is_rejected_without_the_launcher(resizable: Any) ->
 
 
 @pytest.mark.parametrize(
-    "obstacle", [{"resize_window": ResizeWindow.LATER}, {"accumulating": 1}, {"postpone": 1}, {"resize_deferred": 0}]
+    "obstacle",
+    [
+        {"resize_window": ResizeWindow.LATER},
+        {"accumulating": 1},
+        {"postpone": 1},
+        {"resize_deferred": 0},
+    ],
 )
 def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, float]) -> None:
-    boundary = dataclasses.replace(Measurements(*[0.0] * 10), resize_window=ResizeWindow.NOW, resize_deferred=1)
+    boundary = dataclasses.replace(
+        Measurements(*[0.0] * 10), resize_window=ResizeWindow.NOW, resize_deferred=1
+    )
     assert allows_deferred_resize(boundary)
     assert not allows_deferred_resize(dataclasses.replace(boundary, **obstacle))

@@ -18,7 +18,9 @@ def in_racks(racks: str, budget: int = 1000) -> list[Node]:
 @pytest.mark.parametrize("count", [2, 3, 4, 7, 64])
 def test_replica_is_half_of_the_nodes_away_without_labels(count: int) -> None:
     placement = place_replicas([Node(str(number), 1, 6) for number in range(count)])
-    assert placement.holders == {str(number): str((number + count // 2) % count) for number in range(count)}
+    assert placement.holders == {
+        str(number): str((number + count // 2) % count) for number in range(count)
+    }
     assert set(placement.needed.values()) == {6}
 
 

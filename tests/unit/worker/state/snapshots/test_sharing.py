@@ -1,4 +1,6 @@
-"""How the ranks divide the tensors of a snapshot among themselves and among the files of a checkpoint."""
+"""How the ranks divide the tensors of a snapshot among themselves and among the files of a
+checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,13 @@ def divide(ranks: Sequence[Sequence[StoredTensor]]) -> tuple[list[list[StoredTen
         for rank, tensors in enumerate(ranks)
     ]
     parts = [
-        Part(step=1, rank=rank, world_size=len(ranks), slices=tuple(slices), size=sum(one.size for one in slices))
+        Part(
+            step=1,
+            rank=rank,
+            world_size=len(ranks),
+            slices=tuple(slices),
+            size=sum(one.size for one in slices),
+        )
         for rank, (_, slices) in enumerate(placed)
     ]
     return [tensors for tensors, _ in placed], parts
@@ -36,38 +44,58 @@ def divide(ranks: Sequence[Sequence[StoredTensor]]) -> tuple[list[list[StoredTen
 
 def test_replicated_state_is_divided_evenly_even_if_one_tensor_dominates() -> None:
     sizes = [150_000_000, *[1_000_000] * 100]
-    _, parts = divide([[describe(f"model.{index}", size, index) for index, size in enumerate(sizes)]] * 64)
+    _, parts = divide(
+        [[describe(f"model.{index}", size, index) for index, size in enumerate(sizes)]] * 64
+    )
     assert sum(part.size for part in parts) == sum(sizes)
     assert max(part.size for part in parts) <= 1.01 * sum(sizes) / 64
 
 
 def test_tensor_that_differs_duplicates_only_its_bucket() -> None:
-    ranks = [[describe(f"model.{i}", 2**20, i or 1000 + rank) for i in range(320)] for rank in range(2)]
+    ranks = [
+        [describe(f"model.{i}", 2**20, i or 1000 + rank) for i in range(320)] for rank in range(2)
+    ]
     assert sum(part.size for part in divide(ranks)[1]) == 330 * 2**20
 
 
 @given(
     sizes=st.lists(st.sampled_from([0, 1, 100, 5000, 20_000]), min_size=1, max_size=6),
-    variants=st.lists(st.lists(st.sampled_from([None, 0, 0, 0, 1]), min_size=6, max_size=6), min_size=1, max_size=4),
+    variants=st.lists(
+        st.lists(st.sampled_from([None, 0, 0, 0, 1]), min_size=6, max_size=6),
+        min_size=1,
+        max_size=4,
+    ),
 )
-def test_every_rank_finds_its_own_bytes_in_the_checkpoint(sizes: list[int], variants: list[list[int | None]]) -> None:
+def test_every_rank_finds_its_own_bytes_in_the_checkpoint(
+    sizes: list[int], variants: list[list[int | None]]
+) -> None:
     """Each rank lacks a tensor, or has one of two variants of it."""
     states = [
         {
-            f"item{index % 2}.{index}": np.random.default_rng([index, variant]).integers(256, size=size, dtype=np.uint8)
+            f"item{index % 2}.{index}": np.random.default_rng([index, variant]).integers(
+                256, size=size, dtype=np.uint8
+            )
             for index, (size, variant) in enumerate(zip(sizes, own, strict=False))
             if variant is not None
         }
         for own in variants
     ]
     placed, parts = divide(
-        [[describe(path, len(data), xxhash.xxh3_64_intdigest(data)) for path, data in one.items()] for one in states]
+        [
+            [
+                describe(path, len(data), xxhash.xxh3_64_intdigest(data))
+                for path, data in one.items()
+            ]
+            for one in states
+        ]
     )
     buffers = []
     for state, tensors, part in zip(states, placed, parts, strict=True):
         buffer = np.zeros(part.size, np.uint8)
         for piece in pieces_of(tensors, part.slices):
-            buffer[piece.offset :][: piece.size] = state[tensors[piece.tensor].path][piece.start :][: piece.size]
+            buffer[piece.offset :][: piece.size] = state[tensors[piece.tensor].path][piece.start :][
+                : piece.size
+            ]
         buffers.append(buffer)
     stored = np.concatenate(buffers)
     segments = Segments(parts)
@@ -75,4 +103,6 @@ def test_every_rank_finds_its_own_bytes_in_the_checkpoint(sizes: list[int], vari
     checkpoint = np.concatenate([stored[at : at + size] for at, size in slices])
     for state, tensors in zip(states, placed, strict=True):
         for one in (tensor for tensor in tensors if tensor.size):
-            assert np.array_equal(checkpoint[segments.starts[one.segment] + one.offset :][: one.size], state[one.path])
+            assert np.array_equal(
+                checkpoint[segments.starts[one.segment] + one.offset :][: one.size], state[one.path]
+            )

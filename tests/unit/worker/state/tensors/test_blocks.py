@@ -29,4 +29,7 @@ def test_expected_holders_match_nested_chunks(rows: int, inner_dim: int) -> None
             shard.fill_(grid.ranks[4 * outer + inner])
     for start in range(rows):
         wanted = Block.whole((rows, 6)).narrow(0, start, 3).narrow(1, 1, 2)
-        assert sorted(expected_holders(grid, (rows, 6), wanted)) == holders[start : start + 3, 1:3].unique().tolist()
+        assert (
+            sorted(expected_holders(grid, (rows, 6), wanted))
+            == holders[start : start + 3, 1:3].unique().tolist()
+        )

@@ -44,17 +44,39 @@ def test_checksum_equals_that_in_checkpoints_of_version_0_3_0() -> None:
 def test_any_byte_range_of_a_view_equals_that_of_numpy() -> None:
     base = torch.arange(24, dtype=torch.int16).view(2, 3, 4)
     conjugate = torch.tensor([1 + 2j, 3 - 4j]).conj()
-    for view in (base, base.permute(2, 0, 1), base[:, :, 1::2], base[0, 0].expand(2, 4), base[1, 1, 1], conjugate):
+    for view in (
+        base,
+        base.permute(2, 0, 1),
+        base[:, :, 1::2],
+        base[0, 0].expand(2, 4),
+        base[1, 1, 1],
+        conjugate,
+    ):
         expected = view.numpy(force=True).tobytes()
         for start, stop in itertools.combinations(range(len(expected) + 1), 2):
-            assert tensor_bytes.on_device(view, start, stop).numpy().tobytes() == expected[start:stop]
+            assert (
+                tensor_bytes.on_device(view, start, stop).numpy().tobytes() == expected[start:stop]
+            )
 
 
 @pytest.mark.parametrize("block_rows", [1, 3, 1024])
-def test_checksum_depends_only_on_the_bytes_of_its_tensor(block_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    data = torch.randint(256, (5 * SIZE,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
-    tensors = [data[1:2], data[3:], data[:SIZE].view(torch.bfloat16), data.view(5, -1).T, torch.tensor(3.0)]
-    alone = [device_checksums([tensor.contiguous().reshape(-1).view(torch.uint8).clone()])[0] for tensor in tensors]
+def test_checksum_depends_only_on_the_bytes_of_its_tensor(
+    block_rows: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = torch.randint(
+        256, (5 * SIZE,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0)
+    )
+    tensors = [
+        data[1:2],
+        data[3:],
+        data[:SIZE].view(torch.bfloat16),
+        data.view(5, -1).T,
+        torch.tensor(3.0),
+    ]
+    alone = [
+        device_checksums([tensor.contiguous().reshape(-1).view(torch.uint8).clone()])[0]
+        for tensor in tensors
+    ]
     monkeypatch.setattr(module, "_MIN_BLOCK_ROWS", block_rows)
     assert device_checksums(tensors) == alone
     tensors.append(torch.empty(0))

@@ -20,7 +20,11 @@ from reknit.worker.state.tensors import devices
     ],
 )
 def test_device_is_relative_to_the_accelerator_of_the_rank(
-    saved: str, old_accelerator: str, new_accelerator: str, expected: str, monkeypatch: pytest.MonkeyPatch
+    saved: str,
+    old_accelerator: str,
+    new_accelerator: str,
+    expected: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     device = torch.device(saved)

@@ -208,7 +208,9 @@ def test_corrupted_result_is_never_applied(fake_run, proxies):
 
 
 def test_results_from_diverged_source_are_discarded(fake_run):
-    """The source's rolling hash matches its own results, but not the state from the other members."""
+    """The source's rolling hash matches its own results, but not the state from the other
+    members.
+    """
     wrong = ReferenceRun()
     wrong._base = wrong._base * 2
     odd = FakeMember("odd", wrong)
@@ -218,7 +220,9 @@ def test_results_from_diverged_source_are_discarded(fake_run):
     c = fake_run.add_joining("c")
     fetch = c.client._fetcher
     original = fetch.set_sources
-    fetch.set_sources = lambda members, generation: original([m.member for m in fake_run.members.values()], generation)
+    fetch.set_sources = lambda members, generation: original(
+        [m.member for m in fake_run.members.values()], generation
+    )
     try:
         c.client.follow([odd.member], 1, None)
         wait_until(lambda: any("rolling hash" in failure for failure in c.failures))
@@ -280,7 +284,9 @@ def test_state_is_requested_again_when_backlog_overflows(fake_run, proxies):
     for proxy in proxies.values():
         proxy.stop_at = 2000  # Block the state transfer.
     original = fetch.set_sources
-    fetch.set_sources = lambda members, generation: original([m.member for m in proxies.values()], generation)
+    fetch.set_sources = lambda members, generation: original(
+        [m.member for m in proxies.values()], generation
+    )
     fake_run.follow(c)
     fake_run.go(0.002)
     wait_until(lambda: c.client.restarts >= 2)
@@ -302,7 +308,8 @@ def assert_stops_promptly(joining_worker) -> None:
 
 
 def test_stop_interrupts_connecting_to_unresponsive_member(fake_run):
-    deaf = socket.create_server(("127.0.0.1", 0))  # The kernel accepts connections, but nothing replies.
+    # The kernel accepts connections, but nothing replies.
+    deaf = socket.create_server(("127.0.0.1", 0))
     full = socket.create_server(("127.0.0.1", 0), backlog=1)
     fillers = []
     for _ in range(4):  # Fill the backlog so that connect() hangs.
@@ -313,7 +320,9 @@ def test_stop_interrupts_connecting_to_unresponsive_member(fake_run):
     for server in (deaf, full):
         c = fake_run.add_joining(f"c{server.fileno()}")
         address = f"127.0.0.1:{server.getsockname()[1]}"
-        c.client.follow([Member(worker="x", incarnation=1, node="x", pid=0, address=address)], 1, None)
+        c.client.follow(
+            [Member(worker="x", incarnation=1, node="x", pid=0, address=address)], 1, None
+        )
         wait_until(lambda c=c: c.client._sock is not None)
         assert_stops_promptly(c)
     for sock in (deaf, full, *fillers):
@@ -349,7 +358,12 @@ def test_successive_joining_workers_leak_no_resources(fake_run, monkeypatch):
         assert c.error is None
         fake_run.joining.remove(c)
         wait_until(
-            lambda: not any(m.catch_up_server.clients or m.state_server._served for m in fake_run.members.values())
+            lambda: (
+                not any(
+                    m.catch_up_server.clients or m.state_server._served
+                    for m in fake_run.members.values()
+                )
+            )
         )
         if number >= several // 3:
             gc.collect()
@@ -367,7 +381,9 @@ def test_commit_takes_no_lock_without_clients(fake_run):
     result = object()
     with member.driver.lock:
         done = []
-        thread = threading.Thread(target=lambda: done.append(member.catch_up_server.committed(result)))
+        thread = threading.Thread(
+            target=lambda: done.append(member.catch_up_server.committed(result))
+        )
         thread.start()
         thread.join(10)
         assert done

@@ -1,4 +1,6 @@
-"""Tests that a joining worker catches up outside the ring, without disturbing it, before it becomes a member."""
+"""Tests that a joining worker catches up outside the ring, without disturbing it, before it becomes
+a member.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,11 @@ def events_of(rings: Rings, kind: str) -> list[object]:
 def caught_up(worker: FakeWorker) -> bool:
     driver = worker.driver
     with driver.lock:
-        return driver.state.up_to_date and not driver.state.syncing and driver.state.training_step == driver.state.step
+        return (
+            driver.state.up_to_date
+            and not driver.state.syncing
+            and driver.state.training_step == driver.state.step
+        )
 
 
 def throttle(worker: FakeWorker, until: Callable[[], bool]) -> None:
@@ -106,7 +112,8 @@ def test_joining_worker_catches_up_when_ring_breaks_during_sync(rings, baseline)
     rings.workers[source].kill()
     rings.world(rest)
     wait_until(
-        lambda: caught_up(d) and d.driver.state.step > rings.workers[rest[0]].driver.state.step - 3, what="d caught up"
+        lambda: caught_up(d) and d.driver.state.step > rings.workers[rest[0]].driver.state.step - 3,
+        what="d caught up",
     )
     rings.world([*rest, "d"], planned=True)
     assert set(rings.finish([*rest, "d"])) == {baseline}
@@ -134,7 +141,10 @@ def test_evicted_worker_resumes_from_last_result_without_state_copy(rings, basel
     rings.world(list("ac"))
     gate.set()
     wait_until(lambda: b.registered, what="b registers again")
-    wait_until(lambda: caught_up(b) and b.driver.state.step >= a.driver.state.step - 1, what="b has caught up")
+    wait_until(
+        lambda: caught_up(b) and b.driver.state.step >= a.driver.state.step - 1,
+        what="b has caught up",
+    )
     rings.world(list("abc"), planned=True)
     assert set(rings.finish(list("abc"))) == {baseline}
     assert b.driver.state.generation == 3

@@ -16,8 +16,12 @@ from reknit.worker.process.cpu_priority import BY, can_restore_priority, lower_t
 
 
 def run(source: str) -> str:
-    """Run `source` in a subprocess, so that the test process keeps its niceness, and return the output."""
-    done = subprocess.run([sys.executable, "-c", textwrap.dedent(source)], capture_output=True, text=True, check=False)
+    """Run `source` in a subprocess, so that the test process keeps its niceness, and return the
+    output.
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", textwrap.dedent(source)], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 

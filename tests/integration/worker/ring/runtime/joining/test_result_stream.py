@@ -1,4 +1,6 @@
-"""Tests that catch-up streams deliver every result intact, and that slow or faulty clients never delay training."""
+"""Tests that catch-up streams deliver every result intact, and that slow or faulty clients never
+delay training.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from support.ring.feeds import SECRET, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 
 BIG = 500_000
-"""Number of floats in a result (2 MB) large enough that a few of them overflow the socket buffers."""
+"""Number of floats in a result (2 MB) large enough that a few of them overflow the socket
+buffers.
+"""
 
 
 @pytest.fixture
@@ -40,9 +44,13 @@ def big():
     made.close()
 
 
-def call(member: Member, worker: str = "c", purpose: str = "feed", generation: int = 1) -> socket.socket:
+def call(
+    member: Member, worker: str = "c", purpose: str = "feed", generation: int = 1
+) -> socket.socket:
     hello = Hello("job", purpose, generation, worker, 1, member.worker)
-    return peer_connection.connect(member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None)
+    return peer_connection.connect(
+        member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
+    )
 
 
 def open_stream(member: Member, after: int | None = None) -> tuple[socket.socket, dict]:
@@ -65,7 +73,10 @@ def next_result(sock: socket.socket) -> tuple[Committed, bytearray]:
 
 
 class BufferTracker:
-    """Tracks which result buffers are still alive. Each leaked buffer is as large as the gradients."""
+    """Tracks which result buffers are still alive.
+
+    Each leaked buffer is as large as the gradients.
+    """
 
     def __init__(self, member) -> None:
         self._all: list[weakref.ref] = []
@@ -105,7 +116,9 @@ def test_stream_delivers_every_result_from_next_step(fake_run):
         assert peer_connection.receive(sock) == {"alive": 4}
 
 
-@pytest.mark.parametrize(("after", "first"), [(9, 10), (8, 9), (7, 10), (-1, 10), (12, 10), (-(10**15), 10)])
+@pytest.mark.parametrize(
+    ("after", "first"), [(9, 10), (8, 9), (7, 10), (-1, 10), (12, 10), (-(10**15), 10)]
+)
 def test_stream_resumes_after_given_step_when_results_are_retained(fake_run, after, first):
     fake_run.advance(10)
     sock, answer = open_stream(fake_run.members["m0"].member, after)
@@ -132,7 +145,8 @@ def test_stream_ends_at_last_result_before_client_is_admitted(fake_run):
         assert [next_result(sock)[0].step for _ in range(2)] == [3, 4]
         assert next_message(sock) == {"end": 4, "generation": 7}
     wait_until(lambda: not member.catch_up_server.clients)
-    sock, answer = open_stream(member.member, 4)  # An admitted worker that lost its source before the end reconnects.
+    # An admitted worker that lost its source before the end reconnects.
+    sock, answer = open_stream(member.member, 4)
     with sock:
         assert answer["from"] == 5
         assert next_result(sock)[0].step == 5
@@ -168,10 +182,14 @@ def test_resyncing_member_disconnects_its_clients(fake_run):
     with sock:
         fake_run.reference.until(5)
         member.driver.send(ev.CatchUpRestarted(5, fake_run.reference.chains[5]))
-        result = Result(member.driver.pool.take(), fake_run.reference.committed(5), fake_run.reference.shape)
+        result = Result(
+            member.driver.pool.take(), fake_run.reference.committed(5), fake_run.reference.shape
+        )
         member.driver.send(ev.CatchUpResultReceived(result))
         member.catch_up_server.committed(result)
-        assert next_message(sock) == {"cut": "the results are not consecutive: step 5 follows step 2"}
+        assert next_message(sock) == {
+            "cut": "the results are not consecutive: step 5 follows step 2"
+        }
 
 
 # Slow and faulty clients
@@ -224,7 +242,8 @@ def test_lagging_client_receives_disconnect_reason(big):
         while "result" in (message := next_message(sock)):
             read.append(step := msgpack_codec.decode(message["result"], Committed).step)
             peer_connection.receive_into(sock, memoryview(data := bytearray(message["bytes"])))
-            # The buffer was not reused before it was sent, although the ring had released the result.
+            # The buffer was not reused before it was sent, although the ring had released the
+            # result.
             assert data == big.reference.result(step).tobytes()
     # The results in flight arrive complete and in order, followed by the reason.
     assert read == list(range(len(read)))
@@ -239,9 +258,13 @@ def test_backlog_limit_always_allows_two_results():
     assert BacklogLimit(1 << 40, max_results=5).exceeded(6, 1)
 
 
-@pytest.mark.parametrize("make_limit", [feed_module.server_backlog_limit, feed_module.client_backlog_limit])
+@pytest.mark.parametrize(
+    "make_limit", [feed_module.server_backlog_limit, feed_module.client_backlog_limit]
+)
 def test_backlog_limit_grows_with_free_memory(monkeypatch, make_limit):
-    """A model with a billion parameters has results of 4 GiB, so a fixed size would allow only two of them."""
+    """A model with a billion parameters has results of 4 GiB, so a fixed size would allow only two
+    of them.
+    """
     monkeypatch.setattr(feed_module, "free_memory", lambda: 256 << 30)
     assert not make_limit().exceeded(16, 4 << 30)
     assert make_limit().exceeded(17, 4 << 30)

@@ -1,4 +1,6 @@
-"""Tests that an admitted worker either receives all results before its generation or learns that it cannot."""
+"""Tests that an admitted worker either receives all results before its generation or learns that it
+cannot.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ def test_wait_for_end_blocks_until_admission_or_membership_change(fake_run):
 
 
 def test_wait_for_end_handles_two_consecutive_generations(fake_run):
-    """The stream ends for the first generation, and the second arrives before the worker has connected."""
+    """The stream ends for the first generation, and the second arrives before the worker has
+    connected.
+    """
     fake_run.advance(2)
     c = fake_run.add_joining()
     fake_run.follow(c)

@@ -1,4 +1,7 @@
-"""Randomized fault tests for catch-up streams. Each joining worker checks its weights after every step."""
+"""Randomized fault tests for catch-up streams.
+
+Each joining worker checks its weights after every step.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ class RandomFaults:
         for member in fake_run.members.values():
             member.catch_up_server.serving(fake_run.world())
         for c in fake_run.joining:
-            c.client.follow([self.proxies[name].member for name in fake_run.members], fake_run.generation, None)
+            c.client.follow(
+                [self.proxies[name].member for name in fake_run.members], fake_run.generation, None
+            )
 
     def close(self) -> None:
         self.fake_run.close()
@@ -66,7 +71,9 @@ class RandomFaults:
             proxy.close()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
+)
 def test_joining_workers_stay_identical_under_random_faults(monkeypatch, seed):
     monkeypatch.setattr(peer_connection, "SILENCE", 0.7)
     faults = RandomFaults(seed)

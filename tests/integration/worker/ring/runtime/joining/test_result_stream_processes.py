@@ -1,4 +1,6 @@
-"""Tests for catch-up with members and joining workers in real processes that are killed or suspended."""
+"""Tests for catch-up with members and joining workers in real processes that are killed or
+suspended.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ from support.ring.feeds import FakeJoiningWorker, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 
 FLOATS = 2_000_000
-"""Number of floats in a result or state. 8 MB exceeds the socket buffers, so signals arrive mid-transfer."""
+"""Number of floats in a result or state.
+
+8 MB exceeds the socket buffers, so signals arrive mid-transfer.
+"""
 TESTS = Path(__file__).parents[5]
 
 
@@ -37,7 +42,13 @@ class Process:
     @property
     def member(self) -> Member:
         self.wait_until_started()
-        return Member(worker=self.name, incarnation=1, node=self.name, pid=self.child.pid, address=self.address)
+        return Member(
+            worker=self.name,
+            incarnation=1,
+            node=self.name,
+            pid=self.child.pid,
+            address=self.address,
+        )
 
     def wait_until_started(self) -> None:
         self.address = self.address or self.child.stdout.readline().strip()
@@ -98,8 +109,13 @@ class PausedRead:
         original = peer_connection.receive_into
 
         def receive_into(sock, view, each=None) -> None:
-            if view.nbytes >= size and threading.current_thread().name == thread and not self.reached.is_set():
-                original(sock, view[:_BEGIN], each)  # Read only a little, so that the socket buffers do not grow.
+            if (
+                view.nbytes >= size
+                and threading.current_thread().name == thread
+                and not self.reached.is_set()
+            ):
+                # Read only a little, so that the socket buffers do not grow.
+                original(sock, view[:_BEGIN], each)
                 self.reached.set()
                 assert self.resume.wait(60)
                 view = view[_BEGIN:]
@@ -110,7 +126,9 @@ class PausedRead:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.slow
-def test_catch_up_survives_source_killed_or_stopped_mid_result(processes, joining_worker, monkeypatch, number):
+def test_catch_up_survives_source_killed_or_stopped_mid_result(
+    processes, joining_worker, monkeypatch, number
+):
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     follow(joining_worker, processes)
     wait_for_step(joining_worker, 0)
@@ -133,7 +151,9 @@ def test_catch_up_survives_source_killed_or_stopped_mid_result(processes, joinin
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.slow
-def test_catch_up_survives_member_killed_or_stopped_mid_state_transfer(processes, joining_worker, monkeypatch, number):
+def test_catch_up_survives_member_killed_or_stopped_mid_state_transfer(
+    processes, joining_worker, monkeypatch, number
+):
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     for process in processes.values():
         process.step()
@@ -153,19 +173,21 @@ def test_catch_up_survives_member_killed_or_stopped_mid_state_transfer(processes
 
 @pytest.mark.slow
 def test_stopped_joining_process_is_disconnected_without_delaying_run(monkeypatch):
-    """Once the stopped process's socket buffers are full, its backlog grows until the member disconnects it."""
+    """Once the stopped process's socket buffers are full, its backlog grows until the member
+    disconnects it.
+    """
     monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
     fake_run = FakeRun(["m0"], ReferenceRun(FLOATS), limit=BacklogLimit(32 << 20))
     code = (
-        "import sys, threading\n"
-        "from reknit.events import Member\n"
-        "from support.ring.feeds import FakeJoiningWorker, ReferenceRun\n"
-        "c = FakeJoiningWorker('c', ReferenceRun(int(sys.argv[2])))\n"
-        "c.client.follow([Member(worker='m0', incarnation=1, node='m0', pid=0, address=sys.argv[1])], 1, None)\n"
-        "threading.Event().wait()\n"
+        "import sys, threading\nfrom reknit.events import Member\nfrom support.ring.feeds import "
+        "FakeJoiningWorker, ReferenceRun\nc = FakeJoiningWorker('c', "
+        "ReferenceRun(int(sys.argv[2])))\nc.client.follow([Member(worker='m0', incarnation=1, "
+        "node='m0', pid=0, address=sys.argv[1])], 1, None)\nthreading.Event().wait()\n"
     )
     member = fake_run.members["m0"]
-    child = subprocess.Popen([sys.executable, "-c", code, member.member.address, str(FLOATS)], cwd=TESTS)
+    child = subprocess.Popen(
+        [sys.executable, "-c", code, member.member.address, str(FLOATS)], cwd=TESTS
+    )
     try:
         wait_until(lambda: member.copied)
         fake_run.advance(2)

@@ -1,4 +1,6 @@
-"""Tests that state fetching returns a consistent copy when members die, freeze or send corrupted data."""
+"""Tests that state fetching returns a consistent copy when members die, freeze or send corrupted
+data.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,9 @@ class SyncingWorker:
         self.fetcher.fetch(at_least)
 
     def wait(self, seconds: float = 30.0) -> StateCopy:
-        """Wait for the state copy, check it against the expected state of its step, and return it."""
+        """Wait for the state copy, check it against the expected state of its step, and return
+        it.
+        """
         try:
             wait_until(lambda: self.driver.protocol.joining.pending_load is not None, seconds)
         except AssertionError:
@@ -71,7 +75,9 @@ def standing():
 @pytest.fixture
 def syncing(request):
     made = SyncingWorker(
-        request.getfixturevalue("standing" if "standing" in request.fixturenames else "fake_run").reference
+        request.getfixturevalue(
+            "standing" if "standing" in request.fixturenames else "fake_run"
+        ).reference
     )
     yield made
     made.fetcher.stop()
@@ -79,7 +85,9 @@ def syncing(request):
 
 @pytest.fixture
 def proxies(request):
-    fake_run = request.getfixturevalue("standing" if "standing" in request.fixturenames else "fake_run")
+    fake_run = request.getfixturevalue(
+        "standing" if "standing" in request.fixturenames else "fake_run"
+    )
     made = {name: FaultProxy(m.member) for name, m in fake_run.members.items()}
     yield made
     for proxy in made.values():

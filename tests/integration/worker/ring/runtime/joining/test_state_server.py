@@ -62,7 +62,9 @@ def test_invalid_request_closes_connection(fake_run, message):
     fake_run.advance(1)
     hello = Hello("job", "state", 1, "c", 1, "m0")
     member = fake_run.members["m0"].member
-    with peer_connection.connect(member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None) as sock:
+    with peer_connection.connect(
+        member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
+    ) as sock:
         peer_connection.send(sock, message)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
@@ -74,7 +76,8 @@ def test_copy_invalidated_during_load_is_not_used(fake_run):
     driver.send(ev.CatchUpRestarted(3, 0))
     first = StateCopy(3, 0, b"", memoryview(b""), b"")
     assert driver.offer_state(first)
-    driver.send(ev.CatchUpRestarted(7, 0))  # Catch-up restarts while the script is loading the first copy.
+    # Catch-up restarts while the script is loading the first copy.
+    driver.send(ev.CatchUpRestarted(7, 0))
     assert not driver.offer_state(first)
     second = dataclasses.replace(first, step=8)
     assert driver.offer_state(second)
