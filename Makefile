@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -50,9 +50,9 @@ else echo "No Python from 3.11 to 3.14 among: $(PYTHON). To use a different one:
 exit 1
 endef
 
-demo: $(READY)  ## Kill a process in restart mode and in ring mode
-	$(BIN)/python examples/demo_restart.py
-	$(BIN)/python examples/demo.py
+demo: $(READY)  ## Survive a kill and a NaN in restart mode, and a kill in ring mode
+	@$(BIN)/python examples/demo/restart_mode.py
+	@$(BIN)/python examples/demo/ring_mode.py
 
 # `python -m pytest` would add this directory to sys.path, and make services/ and worker/ importable under a second name.
 # Whole files are distributed among the CPUs, because the tests of a file can share a broker or a job.
@@ -206,6 +206,9 @@ lock: $(TOOLS)/uv  ## Write requirements.lock: the runtime dependencies from con
 audit: $(TOOLS)/uv  ## Look up all pinned versions in PyPI's advisories; also fails if a lookup fails
 	$(TOOLS)/pip-audit --strict --disable-pip -r requirements.lock
 	$(TOOLS)/pip-audit --strict --disable-pip --no-deps -r constraints.txt
+
+dist: setup  ## Build the source distribution and the wheel into dist/
+	$(BIN)/python -m build
 
 sbom: $(TOOLS)/uv  ## Write dist/reknit.cdx.json, a CycloneDX list of the runtime dependencies
 	@mkdir -p dist

@@ -19,7 +19,9 @@ import reknit
 
 
 class Text(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """A dataset of consecutive windows of a text. The target of each window is the same window shifted by one.
+    """A dataset of consecutive windows of a text.
+
+    The target of each window is the same window shifted by one.
 
     Args:
         text: The training text.

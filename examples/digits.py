@@ -1,10 +1,10 @@
-"""Trains a small CNN on scikit-learn's handwritten digits (1,797 images of 8 x 8) to over 97% test accuracy.
+"""Trains a small CNN on scikit-learn's 1,797 handwritten digits to over 97% test accuracy.
 
     reknit run --ring --nproc-per-node 3 examples/digits.py
     OMP_NUM_THREADS=1 python examples/digits.py
 
-The second command trains in a single process without a launcher. With the same number of threads, both commands produce
-bitwise identical weights.
+The second command trains in a single process without a launcher. With the same number of threads,
+both commands produce bitwise identical weights.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ import reknit
 
 
 def data() -> tuple[TensorDataset, TensorDataset]:
-    """Return the training and test sets: images (N, 1, 8, 8) in [0, 1] and labels (N,). One in five is for testing."""
+    """Return the training and test sets: images (N, 1, 8, 8) in [0, 1] and labels (N,).
+
+    One in five is for testing.
+    """
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16.0
     labels = torch.tensor(digits.target, dtype=torch.int64)
@@ -32,7 +35,7 @@ def data() -> tuple[TensorDataset, TensorDataset]:
 
 
 def net() -> nn.Module:
-    """Return the model: two convolutions with batch norm, dropout, one linear layer; 25 k parameters."""
+    """Return a model with two convolutions, batch norm, dropout and one linear layer."""
     return nn.Sequential(
         nn.Conv2d(1, 32, 3, padding=1),
         nn.BatchNorm2d(32),

@@ -1,7 +1,7 @@
-"""Computes an embedding for each file of Python's standard library, using leased shards instead of a ring.
+"""Computes an embedding for each file of Python's standard library, with leased shards.
 
-Run it in one process with `python examples/embed.py`, or with four workers with `reknit run --ring --nproc-per-node 4
-examples/embed.py`.
+Run it in one process with `python examples/embed.py`, or with four workers with `reknit run --ring
+--nproc-per-node 4 examples/embed.py`.
 """
 
 import re

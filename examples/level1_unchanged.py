@@ -1,4 +1,6 @@
-"""Level 1: an ordinary torchrun script. After a failure, all ranks restart and load the script's own checkpoint.
+"""Level 1: an ordinary torchrun script.
+
+After a failure, all ranks restart and load the script's own checkpoint.
 
 reknit run --nproc-per-node 3 examples/level1_unchanged.py
 """

@@ -1,4 +1,6 @@
-"""Level 2: the script declares its state. After a failure, all ranks restart and resume from memory, bit for bit.
+"""Level 2: the script declares its state.
+
+After a failure, all ranks restart and resume from memory, bit for bit.
 
 reknit run --nproc-per-node 3 examples/level2_state.py
 """

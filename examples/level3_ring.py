@@ -1,4 +1,6 @@
-"""Level 3: the script uses reknit's loop. After a failure, the other workers keep running and finish the step.
+"""Level 3: the script uses reknit's loop.
+
+After a failure, the other workers keep running and finish the step.
 
 reknit run --ring --nproc-per-node 3 examples/level3_ring.py
 """

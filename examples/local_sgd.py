@@ -1,8 +1,11 @@
-"""Trains with torch's post-local SGD, for slow links between sites. `State` saves each rank's own weights.
+"""Trains with torch's post-local SGD, for slow links between sites.
+
+`State` saves each rank's own weights.
 
 reknit run --nproc-per-node 2 examples/local_sgd.py
 
-After a warm-up with ordinary DDP, each rank trains on its own, and the ranks average their weights periodically.
+After a warm-up with ordinary DDP, each rank trains on its own, and the ranks average their weights
+periodically.
 """
 
 import hashlib
@@ -26,7 +29,7 @@ AVERAGING_PERIOD = 8
 
 
 class StepCounters:
-    """Lets `reknit.State` save the counters that determine when the warm-up ends and when the weights are averaged."""
+    """Lets `reknit.State` save the counters of the warm-up and of the periodic averaging."""
 
     def __init__(self, hook_state: PostLocalSGDState, averager: PeriodicModelAverager) -> None:
         self.hook_state, self.averager = hook_state, averager
@@ -44,8 +47,9 @@ x = torch.randn(1920, 16)
 data = TensorDataset(x, x.sum(1, keepdim=True))
 sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, sampler=sampler)
-# The averager turns the parameters into views of one buffer, and kernels may round differently at another alignment.
-# With these sizes, each view starts at a multiple of 64 bytes, as the parameters of a restarted rank do.
+# The averager turns the parameters into views of one buffer, and kernels may round differently at
+# another alignment. With these sizes, each view starts at a multiple of 64 bytes, as the parameters
+# of a restarted rank do.
 model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 1)))
 optimizer = torch.optim.SGD(model.parameters(), lr=5e-3, momentum=0.9)
 
@@ -59,7 +63,8 @@ model.register_comm_hook(hook_state, post_localSGD_hook)
 averager = PeriodicModelAverager(period=AVERAGING_PERIOD, warmup_steps=WARMUP_STEPS)
 counters = StepCounters(hook_state, averager)
 
-# DDP's constructor has copied rank 0's weights to all ranks. The loop then restores the weights of each rank.
+# DDP's constructor has copied rank 0's weights to all ranks. The loop then restores the weights of
+# each rank.
 state = reknit.State(model=model, optimizer=optimizer, counters=counters, snapshot_every=10)
 for epoch in state.loop(range(3)):
     sampler.set_epoch(epoch)

@@ -1,9 +1,11 @@
-"""Compresses gradients with torch's PowerSGD hook, for slow links between sites. `State` saves the hook's state.
+"""Compresses gradients with torch's PowerSGD hook, for slow links between sites.
+
+`State` saves the hook's state.
 
 reknit run --nproc-per-node 2 examples/powersgd.py
 
-On a machine with a GPU, set CUDA_VISIBLE_DEVICES to an empty string. If CUDA is available, torch's hook assumes that
-the gradients are on a GPU.
+On a machine with a GPU, set CUDA_VISIBLE_DEVICES to an empty string. If CUDA is available, torch's
+hook assumes that the gradients are on a GPU.
 """
 
 import hashlib
@@ -41,7 +43,8 @@ sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=32, sampler=sampler)
 model = DistributedDataParallel(
     nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 1)),
-    # The hook starts collectives from callbacks. With several buckets, their order could differ between the ranks.
+    # The hook starts collectives from callbacks. With several buckets, their order could differ
+    # between the ranks.
     bucket_cap_mb=1024,
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)

@@ -1,4 +1,4 @@
-"""A Griffe extension that converts the reStructuredText markup in docstrings to Markdown for mkdocstrings."""
+"""A Griffe extension that converts the reStructuredText markup in docstrings to Markdown."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 
 
 def _prose(text: str) -> str:
-    """Convert plain help text to one Markdown paragraph, with flags and variables formatted as code."""
+    """Convert help text to one Markdown paragraph, with flags and variables formatted as code."""
     parts = " ".join(text.replace("``", "`").split()).split("`")
     for index in range(0, len(parts), 2):
         escaped = re.sub(r"([*\[\]])", r"\\\1", parts[index]).replace("<", "&lt;")
@@ -135,7 +135,7 @@ def _flags(field: dataclasses.Field[Any]) -> str:
 
 
 def stable_events() -> Iterator[str]:
-    """Yield the description and fields of every stable event, and of the records that these events contain."""
+    """Yield the description and fields of each stable event and of the records in it."""
     annotations = ""
     for event in events.STABLE_EVENTS:
         yield f"### {events.kind_of(event)}"

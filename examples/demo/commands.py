@@ -1,97 +1,125 @@
-"""Helpers with which `demo.py` runs `reknit` commands and reads their output."""
+"""Runs the commands of the demos in a temporary directory, and reads their output."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
+import tempfile
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-REKNIT = [str(Path(sys.executable).with_name("reknit"))]
-JOB, BASELINE = "demo", "baseline"
+REKNIT = [sys.executable, "-m", "reknit.cli"]
 
 
-class Failed(Exception):
-    """Raised if the demo cannot be completed. The message gives the reason."""
+class Command:
+    """A running command, whose output is collected in the background."""
 
-
-class Stage:
-    """Runs `reknit` commands with a separate state directory, and stops them when the demo exits."""
-
-    def __init__(self, home: Path) -> None:
-        self.home = home
-        self.job = JOB
-        # Use one thread per worker, because results are only bitwise reproducible with the same thread count.
-        self.env = {k: v for k, v in os.environ.items() if not k.startswith(("REKNIT_", "PET_"))}
-        self.env |= {"REKNIT_HOME": str(home), "REKNIT_THREADS": "1", "NO_COLOR": "1"}
-        self._running: list[subprocess.Popen[str]] = []
-
-    def start(self, *args: str) -> subprocess.Popen[str]:
-        """Start a `reknit` command with its stdout and stderr connected to pipes."""
-        process = subprocess.Popen(
-            [*REKNIT, *args],
-            env=self.env,
+    def __init__(self, arguments: list[str], *, echo: bool) -> None:
+        self.lines: list[str] = []
+        self._echo = echo
+        self._process = subprocess.Popen(
+            arguments,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
             start_new_session=True,
         )
-        self._running.append(process)
-        return process
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
 
-    def json(self, *args: str) -> Any:
-        """Run a `reknit` command with `--json`, and return its parsed output."""
-        process = self.start(*args, "--json")
-        out, err = process.communicate(timeout=60)
-        try:
-            return json.loads(out)
-        except ValueError:
-            raise Failed(
-                f"`reknit {' '.join(args)}` exited with {process.returncode}:\n{err.strip()}"
-            ) from None
+    def _read(self) -> None:
+        for line in self._process.stdout:
+            self.lines.append(line)
+            # These hints would be useless, because the demo deletes its jobs.
+            refers_to_job = "--job" in line or os.environ["REKNIT_HOME"] in line
+            if self._echo and not refers_to_job:
+                print(line, end="", flush=True)
 
-    def spans(self) -> list[dict[str, Any]]:
-        """Return the trace spans that the job's processes have written."""
-        files = self.home.glob(f"jobs/{self.job}/traces/*.jsonl")
-        # The killed worker can leave an incomplete last line.
-        return [json.loads(line) for file in files for line in file.read_text().split("\n")[:-1]]
+    @property
+    def output(self) -> str:
+        return "".join(self.lines)
 
-    def end(self) -> None:
-        """Stop all running commands, first with SIGTERM and then with SIGKILL."""
-        for process in self._running:
-            for grace_seconds in (10.0, 5.0):
-                if process.poll() is not None:
-                    break
-                process.terminate()
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(grace_seconds)
-            if process.poll() is None:
-                process.kill()
-                process.wait()
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Poll a condition, and end the demo if the command exits before it holds."""
+        while not condition():
+            if self._process.poll() is not None:
+                raise SystemExit(f"demo failed: the command exited too early:\n{self.wait()}")
+            time.sleep(0.1)
+
+    def wait(self) -> str:
+        """Wait for the command to exit, and return its output. End the demo if it fails."""
+        code = self._process.wait()
+        self._reader.join(5.0)
+        if code != 0:
+            raise SystemExit(f"demo failed: a command exited with {code}:\n{self.output}")
+        return self.output
+
+    def stop(self) -> None:
+        """Stop the command if it is still running. A second signal skips reknit's grace period."""
+        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
+            self._process.send_signal(number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(10.0)
 
 
-class Lines:
-    """Collects the lines of a pipe in a background thread."""
+@contextlib.contextmanager
+def running(*arguments: str, echo: bool = False) -> Iterator[Command]:
+    """Start a command, and stop it at the end of the block."""
+    command = Command(list(arguments), echo=echo)
+    try:
+        yield command
+    finally:
+        command.stop()
 
-    def __init__(self, pipe: Any, show: Callable[[str], None] | None = None) -> None:
-        self.all: list[str] = []
-        self._show = show
-        self._thread = threading.Thread(target=self._read, args=(pipe,), daemon=True)
-        self._thread.start()
 
-    def _read(self, pipe: Any) -> None:
-        for line in pipe:
-            self.all.append(line.rstrip("\n"))
-            if self._show:
-                self._show(line.rstrip("\n"))
+def query(*arguments: str) -> Any:
+    """Run a `reknit` command with `--json`, and return its parsed output."""
+    command = [*REKNIT, *arguments, "--json"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if not result.stdout:
+        raise SystemExit(f"demo failed: `reknit {arguments[0]}` printed:\n{result.stderr}")
+    return json.loads(result.stdout)
 
-    def settle(self) -> list[str]:
-        """Wait for the pipe to close, and return all of its lines."""
-        self._thread.join(5.0)
-        return self.all
+
+def _exit_on_signal(number: int, _frame: object) -> None:
+    # make sends a second signal, which must not interrupt the cleanup.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    sys.exit(128 + number)
+
+
+@contextlib.contextmanager
+def temporary_state_directory() -> Iterator[Path]:
+    """Isolate this process and its commands from the user's jobs and settings."""
+    signal.signal(signal.SIGINT, _exit_on_signal)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
+    for name in list(os.environ):
+        if name.startswith(("REKNIT_", "PET_")):
+            del os.environ[name]
+
+    with tempfile.TemporaryDirectory(prefix="reknit-demo-") as directory:
+        # Results are bitwise identical only with the same number of threads.
+        os.environ.update(REKNIT_HOME=directory, OMP_NUM_THREADS="1")
+        yield Path(directory)
+
+
+def announce(text: str) -> None:
+    print(f"\n>>> {text}\n", flush=True)
+
+
+def print_checks(checks: dict[str, bool]) -> int:
+    """Print whether each check holds, and return the demo's exit code."""
+    print()
+    for description, holds in checks.items():
+        answer = "yes" if holds else "NO "
+        print(f"  {answer}  {description}")
+    print()
+    return 0 if all(checks.values()) else 1

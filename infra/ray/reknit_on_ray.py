@@ -1,4 +1,6 @@
-"""Train on a Ray cluster: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS].
+"""Trains on a Ray cluster.
+
+Usage: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS]
 
 This process runs the control plane and creates one actor per node, up to the job's maximum. Pending
 actors make Ray's autoscaler add machines. An actor whose machine is drained or lost is replaced.
@@ -166,11 +168,8 @@ def main() -> int:
                     return control_plane.returncode
                 time.sleep(0.1)
             home.job(args.job).save_endpoint(endpoint)
-            print(
-                f"to see the job's status, run on this machine: REKNIT_HOME={home.root} reknit "
-                "status",
-                flush=True,
-            )  # noqa: T201
+            command = f"REKNIT_HOME={home.root} reknit status"
+            print(f"to see the job's status, run on this machine: {command}", flush=True)  # noqa: T201
             file = home.up.endpoint_file
             if endpoint.key:
                 with authority.editing(home.secure) as keys:

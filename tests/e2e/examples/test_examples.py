@@ -4,7 +4,6 @@ checks.
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
@@ -29,31 +28,23 @@ def run_python(sandbox: Sandbox, script: str, *args: str) -> str:
     return result.stdout
 
 
-def test_ring_demo_passes_its_checks_and_cleans_up(
-    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
+@pytest.mark.parametrize("script", ["demo/restart_mode.py", "demo/ring_mode.py"])
+def test_demo_passes_its_checks_and_cleans_up(
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, script: str
 ) -> None:
-    """The checks include the accuracy of digits.py, and that its weights equal those of a run with
-    one worker.
-    """
+    """Each demo exits with 1 unless its weights equal those of a run without failures."""
     tmpdir = tmp_path_factory.mktemp("tmp")
     sandbox.env["TMPDIR"] = str(tmpdir)
-    report = json.loads(run_python(sandbox, "demo.py", "--json", "--kill", "0"))
-    assert report["checks"]
-    assert all(report["checks"].values())
-    assert report["committed"]["after"] < report["replacement"]["active_after"]
+    run_python(sandbox, script)
     # All jobs of a user share this directory. It must be empty.
     for shared in tmpdir.glob("reknit-members-*"):
         shared.rmdir()
     assert [path for path in tmpdir.iterdir() if not path.name.startswith("torchinductor_")] == []
 
 
-def test_restart_demo_matches_torchrun(sandbox: Sandbox) -> None:
-    """The demo runs level2_state.py, and exits with 1 unless the weights are bitwise identical."""
-    assert "SIGKILL" in run_python(sandbox, "demo_restart.py")
-
-
 @pytest.mark.parametrize(
-    ("script", "flags"), [("level1_unchanged.py", ()), ("level3_ring.py", ("--ring",))]
+    ("script", "flags"),
+    [("level1_unchanged.py", ()), ("level2_state.py", ()), ("level3_ring.py", ("--ring",))],
 )
 def test_example_reduces_its_loss(sandbox: Sandbox, script: str, flags: tuple[str, ...]) -> None:
     run = sandbox.call("run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script))
