@@ -170,7 +170,7 @@ bench: setup  ## Run the benchmarks
 
 # The peers are not dependencies of the project, so they are not installed in .venv.
 bench-peers: setup  ## Install torchft and ft_launcher for the benchmarks, in environments outside this directory
-	$(BIN)/python bench/harness/peer_environments.py
+	$(BIN)/python bench/benchlib/peer_environments.py
 
 SOAK_MINUTES ?= 10
 SOAK_MODES ?= ring restart

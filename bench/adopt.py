@@ -23,16 +23,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import machine
-from harness.offspring import ProcessTracker
-from harness.public_scripts import SCRIPTS, Public, prepare
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+from benchlib import machine
+from benchlib.job import workspace
+from benchlib.public_scripts import SCRIPTS, Public, prepare
+from harness.job import reknit_run, torchrun
+from harness.waiting import WaitFailed
 from support.saved_files import saved_files
 
 RANKS = 3
 TIMEOUT = 900.0
-LAUNCHERS = {"torchrun": ("torch.distributed.run",), "reknit": ("reknit.cli", "run")}
+LAUNCHERS = {"torchrun": torchrun, "reknit": reknit_run}
 COMPARISONS = ("same_results", "same_file_names", "same_tensors")
 
 
@@ -56,26 +56,20 @@ def run(launcher: str, script: Public, clones: Path) -> Outcome:
 
     Raises:
         RunFailed: If the launcher fails, the script prints no result, or a rank does not train.
-        subprocess.TimeoutExpired: If the run does not finish.
+        WaitFailed: If the run does not finish.
     """
-    command = [
-        sys.executable,
-        "-m",
-        *LAUNCHERS[launcher],
-        "--standalone",
-        "--nproc-per-node",
-        str(RANKS),
-    ]
-    command += ["--max-restarts", "0", script.script, *script.args]
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
-        directory, log = Path(path, "script"), Path(path, "output.log")
+    command = [*LAUNCHERS[launcher](RANKS, "--max-restarts=0"), script.script, *script.args]
+    with workspace() as sandbox:
+        directory = sandbox.directory / "script"
         directory.mkdir()
         prepare(script, clones, directory)
-        env = {"OMP_NUM_THREADS": "1", "REKNIT_HOME": str(Path(path, "home")), **script.env}
+        env = {"OMP_NUM_THREADS": "1", **script.env}
         started = time.monotonic()
-        code = offspring.start(command, tag=launcher, log=log, env=env, cwd=directory).wait(TIMEOUT)
+        job = sandbox.spawn(command, variables=env, cwd=directory)
+        code = job.wait(TIMEOUT)
         seconds = time.monotonic() - started
-        output, files = log.read_text(errors="replace"), saved_files(directory)
+        output = job.shown
+        files = saved_files(directory)
     # The order in which the ranks print varies.
     results = sorted(re.findall(script.results, output))
     if code or not results:
@@ -113,7 +107,7 @@ def measure(name: str, clones: Path) -> dict[str, Any]:
     try:
         expected = run("torchrun", script, clones)
         return compare(run("reknit", script, clones), expected)
-    except (RunFailed, subprocess.SubprocessError) as error:
+    except (RunFailed, WaitFailed, subprocess.SubprocessError) as error:
         return {"error": str(error)}
 
 

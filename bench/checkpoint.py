@@ -22,17 +22,17 @@ import json
 import math
 import statistics
 import sys
-import tempfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import psutil
-from harness import machine
-from harness.job import NAME, SCRIPTS, Job, NotInTime, wait_for
-from harness.offspring import ProcessTracker
 
+from benchlib import machine
+from benchlib.job import NAME, SCRIPTS, BenchJob, workspace
+from harness import waiting
+from harness.sandbox import Sandbox
+from harness.waiting import WaitFailed
 from reknit.events import CheckpointCommitted
 
 SYSTEMS = ("reknit", "reknit_restart", "dcp", "torch_save", "safetensors")
@@ -84,20 +84,18 @@ def cost(
     return longer, statistics.median(usual.values())
 
 
-def train(
-    system: str, directory: Path, offspring: ProcessTracker, args: Sequence[str], workers: int
-) -> dict[str, Any]:
+def train(system: str, sandbox: Sandbox, args: Sequence[str], workers: int) -> dict[str, Any]:
     """Train one system to completion.
 
     Returns the end time of each step and the time each save became durable.
     """
+    directory = sandbox.directory
     log = directory / "printed.log"
     durable: dict[int, float] = {}
     if system.startswith("reknit"):
         flags = ["--checkpoint-every-steps", args[args.index("--every") + 1], "--keep", "2"]
-        job = Job(
-            offspring,
-            directory,
+        job = BenchJob(
+            sandbox,
             "saving.py",
             [str(directory), *args],
             workers=workers,
@@ -106,9 +104,9 @@ def train(
         )
         job.start()
         with job.listening() as (_, event_log):
-            wait_for(
-                "the end of the training",
+            waiting.until(
                 lambda: len([*directory.glob("*.ended")]) == workers,
+                "the end of the training",
                 WITHIN,
                 every=0.1,
             )
@@ -119,18 +117,11 @@ def train(
             }
         job.wait(WITHIN)
     else:
-        process = offspring.start(
-            [sys.executable, str(SCRIPTS / "saving.py"), str(directory), *args],
-            tag=system,
-            log=log,
-            env={},
-            cwd=directory,
-        )
-        wait_for("the end of the training", lambda: process.poll() is not None, WITHIN, every=0.1)
+        sandbox.spawn([sys.executable, SCRIPTS / "saving.py", directory, *args]).wait(WITHIN)
     try:
         timings = json.loads(next(directory.glob("*.ended")).read_text())
     except StopIteration:
-        raise NotInTime(
+        raise WaitFailed(
             f"{system} did not train: {log.read_text(errors='replace')[-2000:]}"
         ) from None
     return {"durable": durable} | timings
@@ -140,11 +131,8 @@ def turn(system: str, mb: int, saves: int) -> Turn:
     """Measure one system: train with several saves, and then restore the last checkpoint."""
     machine.wait_until_quiet(5.0)
     every = WINDOW + 4
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-    ):
-        directory = Path(path)
+    with workspace() as sandbox:
+        directory = sandbox.directory
         args = [
             "--system",
             system,
@@ -155,15 +143,15 @@ def turn(system: str, mb: int, saves: int) -> Turn:
             "--steps",
             str(every * (saves + 1)),
         ]
-        timings = train(system, directory, offspring, args, 1)
+        timings = train(system, sandbox, args, 1)
         durable = {
             int(step): at
             for step, at in timings["durable"].items()
             if int(step) < every * (saves + 1)
         }
-        files = sorted((directory / "jobs" / NAME / "checkpoints" / NAME).glob("step-*")) or sorted(
-            directory.glob("saved-*")
-        )
+        files = sorted(
+            (sandbox.home / "jobs" / NAME / "checkpoints" / NAME).glob("step-*")
+        ) or sorted(directory.glob("saved-*"))
         command = [
             sys.executable,
             str(SCRIPTS / "saving.py"),
@@ -172,10 +160,7 @@ def turn(system: str, mb: int, saves: int) -> Turn:
             "--restore",
             str(files[-1]),
         ]
-        process = offspring.start(
-            command, tag="restore", log=directory / "printed.log", env={}, cwd=directory
-        )
-        wait_for("the restore", lambda: process.poll() is not None, WITHIN, every=0.05)
+        sandbox.spawn(command).wait(WITHIN)
         return {
             "stall_ms": [1e3 * cost(timings["ended"], [*durable], WINDOW, every - WINDOW)[0]],
             "durable_ms": [1e3 * (at - timings["ended"][step - 1]) for step, at in durable.items()],
@@ -187,7 +172,7 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
     """Measure the throughput that the transformer loses to a checkpoint every `WINDOW` steps.
 
     Raises:
-        NotInTime: If the disk is so slow that no undisturbed steps remain between checkpoints.
+        WaitFailed: If the disk is so slow that no undisturbed steps remain between checkpoints.
     """
     steps = WINDOW * (saves + 2)
     args = [
@@ -200,19 +185,16 @@ def overhead(workers: int, saves: int) -> dict[str, Any]:
         "--slots",
         str(workers),
     ]
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-    ):
+    with workspace() as sandbox:
         stolen = psutil.cpu_times().steal
-        timings = train("reknit", Path(path), offspring, args, workers)
+        timings = train("reknit", sandbox, args, workers)
         stolen = psutil.cpu_times().steal - stolen
     ended = timings["ended"]
     durable = {
         step: at for step, at in timings["durable"].items() if WINDOW < step <= steps - WINDOW
     }
     if 2 * sum(at < ended[step - 1 + WINDOW // 2] for step, at in durable.items()) <= saves:
-        raise NotInTime(f"most checkpoints were not on disk within {WINDOW // 2} steps")
+        raise WaitFailed(f"most checkpoints were not on disk within {WINDOW // 2} steps")
     longer, usual = cost(ended, [*durable], WINDOW // 2, WINDOW // 2)
     return {
         "pct": round(100 * longer / (WINDOW * usual), 2),

@@ -19,7 +19,6 @@ import argparse
 import asyncio
 import dataclasses
 import json
-import os
 import shutil
 import signal
 import sys
@@ -28,16 +27,15 @@ from pathlib import Path
 
 import msgspec
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
-from harness.disturbances.cases import CASES, Case
-from harness.disturbances.job import Cluster
-from harness.disturbances.name_server import NameServer
-from harness.disturbances.results import Row, markdown_table, misses
-from harness.disturbances.runner import Runner
-from harness.hosts import Hosts, NoNetworks, own_network
-from harness.offspring import ProcessTracker
-from harness.soak.commands import run
-from harness.soak.leftovers import SHARED_MEMORY
+from benchlib.disturbances.cases import CASES, Case
+from benchlib.disturbances.job import Cluster
+from benchlib.disturbances.name_server import NameServer
+from benchlib.disturbances.results import Row, markdown_table, misses
+from benchlib.disturbances.runner import Runner
+from benchlib.job import workspace
+from benchlib.soak.commands import run
+from benchlib.soak.leftovers import SHARED_MEMORY
+from harness.hosts import Hosts, NoHosts, enter_private_network
 
 DESCRIPTIONS = {name: case.description for name, case in CASES.items()}
 
@@ -80,9 +78,9 @@ def parse_arguments() -> argparse.Namespace:
 
 
 async def measure(cases: list[Case], parallel: int, directory: Path) -> list[Row]:
-    with ProcessTracker() as tracker:
+    with Hosts(local=True) as hosts, workspace(directory) as sandbox:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-        cluster = Cluster(tracker, Hosts(tracker, directory), NameServer(), directory)
+        cluster = Cluster(sandbox, hosts, NameServer(), directory)
         await cluster.name_server.start(directory)
         return await Runner(cluster).run(cases, parallel)
 
@@ -97,12 +95,10 @@ def main() -> int:
         )
         return 0
     try:
-        own_network("--mount")
-    except NoNetworks as error:
+        enter_private_network("--mount")
+    except NoHosts as error:
         sys.exit(f"failed to create namespaces: {error}")
     run("mount", "-t", "tmpfs", "disturbances", SHARED_MEMORY)  # Killed jobs cannot clean up.
-    for name in [name for name in os.environ if name.startswith(("REKNIT_", "PET_"))]:
-        del os.environ[name]  # The user's settings must not reach the jobs.
 
     directory = Path(tempfile.mkdtemp(prefix="disturbances-"))
     keep_logs = True

@@ -14,7 +14,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from harness.steplog import Reader, StepRecord
+import benchlib  # noqa: F401 - Makes `harness` importable.
+from harness.step_log import Step, StepLog
 
 BEFORE, AFTER = 1.0, 12.0
 """Seconds shown before and after the kill."""
@@ -36,15 +37,15 @@ def of_median(faults: list[dict[str, Any]]) -> dict[str, Any]:
     return recovered[len(recovered) // 2]
 
 
-def steps_around(directory: Path, system: str, at: float) -> list[StepRecord]:
+def steps_around(directory: Path, system: str, at: float) -> list[Step]:
     """Return a system's step records around wall-clock time `at`, from all of its runs."""
-    found: list[StepRecord] = []
+    found: list[Step] = []
     for log in {file.parent for file in directory.glob(f"{system}-*/**/*.jsonl")}:
-        found += [done for done in Reader(log).look() if -BEFORE <= done.time - at <= AFTER]
+        found += [done for done in StepLog(log).read() if -BEFORE <= done.time - at <= AFTER]
     return sorted(found, key=lambda done: done.time)
 
 
-def rows(done: list[StepRecord], y: float) -> tuple[list[str], float]:
+def rows(done: list[Step], y: float) -> tuple[list[str], float]:
     """Draw one row per process, in order of appearance.
 
     Returns the SVG elements and the next y coordinate.
@@ -66,8 +67,7 @@ def draw(document: dict[str, Any], directory: Path) -> str:
         fault = of_median(document["details"][system])
         done = steps_around(directory, system, fault["at"])
         moved = [
-            StepRecord(d.step, d.generation, d.time - fault["at"], d.pid, d.worker, d.slots)
-            for d in done
+            Step(d.step, d.generation, d.time - fault["at"], d.pid, d.worker, d.slots) for d in done
         ]
         lines, end = rows(moved, y)
         again = (

@@ -23,16 +23,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness import marked_scripts, resize_checks
-from harness.job import NAME, SCRIPTS, Job, Log, NotInTime, wait_for
-from harness.offspring import ProcessTracker
-from harness.soak.records import Records
-from harness.state_runs import TORCHRUN
-from workloads.elastic.settings import HOLD_FILE, PACE_FILE, STEPS_PER_EPOCH, WEIGHTS_FILE
-from workloads.soak_records import write_length
-
+from benchlib import marked_scripts, resize_checks
+from benchlib.job import NAME, SCRIPTS, BenchJob, Log, workspace
+from benchlib.soak.records import Records
+from harness import waiting
+from harness.job import torchrun
+from harness.waiting import WaitFailed
 from reknit.bus.bus_thread import BusThread
 from reknit.events import DrainRequested, NodeReady
+from workloads.elastic.settings import HOLD_FILE, PACE_FILE, STEPS_PER_EPOCH, WEIGHTS_FILE
+from workloads.soak_records import write_length
 
 WORKLOADS = SCRIPTS / "elastic"
 MODULES = (WORKLOADS / "regression.py", WORKLOADS / "settings.py", SCRIPTS / "soak_records.py")
@@ -59,11 +59,8 @@ class History:
         problems: Descriptions of the resizes that resumed at the wrong step.
     """
 
-    def __init__(
-        self, job: Job, tracker: ProcessTracker, records: Records, bus: BusThread, log: Log
-    ) -> None:
+    def __init__(self, job: BenchJob, records: Records, bus: BusThread, log: Log) -> None:
         self._job = job
-        self._tracker = tracker
         self._records = records
         self._bus = bus
         self._log = log
@@ -100,7 +97,7 @@ class History:
 
     def _kill_inside_accumulation(self) -> None:
         node = self._node_of_rank(0)
-        hold = self._job.home / HOLD_FILE
+        hold = self._job.sandbox.directory / HOLD_FILE
         hold.touch()
         self._wait_for("rank 0 to stop inside an accumulation", lambda: not hold.exists())
         self._kill(node)
@@ -122,7 +119,7 @@ class History:
 
     def _node_of_rank(self, rank: int) -> str:
         for node in self._job.nodes:
-            if self._records.rank_pids[rank] in self._tracker.alive(node):
+            if self._records.rank_pids[rank] in self._job.pids(node):
                 return node
         raise JobFailed(f"rank {rank} has exited unexpectedly")
 
@@ -136,14 +133,14 @@ class History:
     def _wait_for(self, what: str, condition: Callable[[], bool]) -> None:
         def is_met() -> bool:
             for node in self._job.nodes:
-                if (code := self._job.launchers[node].poll()) is not None:
+                if (code := self._job.launchers[node].process.poll()) is not None:
                     raise JobFailed(
                         f"node {node} exited with code {code} during the wait for {what}"
                     )
             self._records.update()
             return condition()
 
-        wait_for(what, is_met, TIMEOUT, every=0.1)
+        waiting.until(is_met, what, TIMEOUT, every=0.1)
 
 
 def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, list[str]]:
@@ -156,13 +153,11 @@ def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, l
         # A standby that has imported a framework is valid for only one world size, so each resize
         # would discard it.
         flags.append("--preload-packages=torch,torch._dynamo")
-    with ProcessTracker() as tracker:
-        job = Job(
-            tracker, directory, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags
-        )
+    with workspace(directory) as sandbox:
+        job = BenchJob(sandbox, str(copy), nodes=0, max_nodes=max(SIZES), ring=False, flags=flags)
         job.start()
         with job.listening() as (bus, log):
-            history = History(job, tracker, records, bus, log)
+            history = History(job, records, bus, log)
             history.run()
         # A whole further epoch shows whether the last resize has affected more than the interrupted
         # one.
@@ -171,7 +166,7 @@ def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, l
         (directory / PACE_FILE).unlink()
         job.wait(TIMEOUT)
         for node in job.nodes:
-            if code := job.launchers[node].returncode:
+            if code := job.launchers[node].wait():
                 raise JobFailed(f"node {node} exited with code {code}")
     records.update()
     return steps, history.problems
@@ -182,15 +177,11 @@ def run_reference(script: Path, directory: Path, steps: int) -> Records:
     directory.mkdir()
     copy = marked_scripts.install(script, MODULES, directory, with_reknit=False)
     write_length(directory, steps)
-    command = [*TORCHRUN, f"--nproc-per-node={SIZES[0]}", str(copy)]
-    with ProcessTracker() as tracker:
-        log = directory / "printed.log"
-        process = tracker.start(
-            command, tag="reference", log=log, env={"OMP_NUM_THREADS": "1"}, cwd=directory
-        )
-        wait_for("the reference", lambda: process.poll() is not None, TIMEOUT, every=0.1)
-    if process.returncode:
-        raise JobFailed(f"the reference exited with code {process.returncode}")
+    command = [*torchrun(SIZES[0]), str(copy)]
+    with workspace(directory) as sandbox:
+        code = sandbox.spawn(command, variables={"OMP_NUM_THREADS": "1"}).wait(TIMEOUT)
+    if code:
+        raise JobFailed(f"the reference exited with code {code}")
     records = Records(directory)
     records.update()
     return records
@@ -203,7 +194,7 @@ def measure(name: str, directory: Path) -> tuple[dict[str, Any], list[str]]:
     try:
         steps, problems = run_elastic(script, directory, records)
         reference = run_reference(script, directory / "reference", steps)
-    except (JobFailed, NotInTime) as error:
+    except (JobFailed, WaitFailed) as error:
         problems = [str(error)]
         same_samples = False
         difference = None

@@ -24,18 +24,18 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from harness import machine, random_history
-from harness.histories import EPOCHS, HISTORIES, NOISE, QUICK, STEPS, History
-from harness.job import SCRIPTS, Job, NotInTime, wait_for
-from harness.offspring import ProcessTracker
-from harness.stage import WITHIN, DidNotHappen, Stage
-
+from benchlib import machine, random_history
+from benchlib.fault_driver import WITHIN, DidNotHappen, FaultDriver
+from benchlib.histories import EPOCHS, HISTORIES, NOISE, QUICK, STEPS, History
+from benchlib.job import SCRIPTS, BenchJob, workspace
+from harness import waiting
+from harness.sandbox import Sandbox
+from harness.waiting import WaitFailed
 from reknit.events import JobFinished, StepsCommitted, WorldChanged
 from reknit.job.ledger.exactly_once import verify
 
@@ -66,21 +66,17 @@ def play(history: History, seed: int | None = None) -> Outcome:
     outcome = Outcome(history.name)
     for attempt in range(history.tries):
         outcome = Outcome(history.name, tries=attempt + 1, seed=seed)
-        with (
-            tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-            ProcessTracker() as offspring,
-        ):
-            directory = Path(path)
+        with workspace() as sandbox:
+            directory = sandbox.directory
             try:
-                _run_without_launcher(
-                    history, directory
-                ) if history.workers == 0 else _run_with_launcher(
-                    history, offspring, directory, outcome
-                )
+                if history.workers == 0:
+                    _run_without_launcher(history, directory)
+                else:
+                    _run_with_launcher(history, sandbox, directory, outcome)
             except DidNotHappen as error:
                 outcome.problem = str(error)
-            except NotInTime as error:
-                printed = directory / "home" / "printed.log"
+            except WaitFailed as error:
+                printed = directory / "printed.log"
                 tail = printed.read_text(errors="replace")[-1500:] if printed.exists() else ""
                 outcome.problem = f"{error}; last output: {tail}"
             outcome.hashes |= finals(directory)
@@ -110,29 +106,27 @@ def _run_without_launcher(history: History, directory: Path) -> None:
 
 
 def _run_with_launcher(
-    history: History, offspring: ProcessTracker, directory: Path, outcome: Outcome
+    history: History, sandbox: Sandbox, directory: Path, outcome: Outcome
 ) -> None:
-    home = directory / "home"
-    home.mkdir()
     args = [str(directory), "--epochs", str(EPOCHS), *history.args]
     if history.plot is not None:
         args += ["--pace", str(history.pace)]
     if history.die:
         args += ["--die", history.die]
-    job = Job(offspring, home, "exact_net.py", args, workers=history.workers, flags=history.flags)
+    job = BenchJob(sandbox, "exact_net.py", args, workers=history.workers, flags=history.flags)
     job.start()
     with job.listening() as (bus, log):
-        stage = Stage(bus, log, outcome.happened, job)
+        driver = FaultDriver(bus, log, outcome.happened, job)
         if history.plot is not None:
-            history.plot(stage)
+            history.plot(driver)
         (directory / "go").touch()
-        wait_for("the end of the run", lambda: log.of(JobFinished), WITHIN)
+        waiting.until(lambda: log.of(JobFinished), "the end of the run", WITHIN)
         code = job.wait(30.0)
         end = log.of(JobFinished)[-1]
         if code != 0 or end.outcome != "completed":
             raise DidNotHappen(f"the run ended with exit code {code}: {end.outcome}, {end.reason}")
         if history.proof is not None:
-            history.proof(stage)
+            history.proof(driver)
         running = [world for world in log.of(WorldChanged) if world.status == "running"]
         last = {f"{m.worker}/{m.pid}" for m in running[-1].members}
         if missing := last - set(finals(directory)):

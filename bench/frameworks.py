@@ -17,18 +17,18 @@ import contextlib
 import itertools
 import json
 import statistics
-import struct
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from harness import marked_scripts
-from harness.in_turns import ClockedContender, take_turns
-from harness.offspring import ProcessTracker
-from harness.state_runs import REKNIT, TIMEOUT, TORCHRUN, TURN_SECONDS
+from benchlib import marked_scripts
+from benchlib.job import workspace
+from benchlib.single_node import TIMEOUT, SingleNodeJob
+from benchlib.state_runs import TURN_SECONDS
+from benchlib.time_slicing import ClockedContender, take_turns
+from harness.job import reknit_run, torchrun
 
 WORKLOADS = Path(__file__).resolve().parent / "workloads"
 KILLS = (5, 11, 21)  # An epoch has eight steps.
@@ -48,27 +48,18 @@ SLOW_DATA = {"STEPS_PER_EPOCH": "200", "EPOCHS": "1", "WORKERS": "2", "SAMPLE_SE
 EARLY, LATE = 20, 190
 
 
-class Job:
+class FrameworkJob(SingleNodeJob):
     """One launch of a script, with reknit's lines under reknit, or without them under torchrun."""
 
     def __init__(
         self, stack: contextlib.ExitStack, script: str, ranks: int, *, ours: bool, **variables: str
     ) -> None:
-        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
-        self.tracker = stack.enter_context(ProcessTracker())
+        sandbox = stack.enter_context(workspace())
         modules = (*WORKLOADS.glob("frameworks/*.py"), WORKLOADS / "paused_clock.py")
-        marked_scripts.install(source(script), modules, self.directory, with_reknit=ours)
-        variables |= {
-            "OMP_NUM_THREADS": "1",
-            "OUT": str(self.directory),
-            "REKNIT_HOME": str(self.directory / "home"),
-        }
-        (self.directory / "paused").write_bytes(struct.pack("d", 0.0))
-        self._log = self.directory / "output.log"
-        command = [*(REKNIT if ours else TORCHRUN), f"--nproc-per-node={ranks}", "train.py"]
-        self._process = self.tracker.start(
-            command, tag="job", log=self._log, env=variables, cwd=self.directory
-        )
+        marked_scripts.install(source(script), modules, sandbox.directory, with_reknit=ours)
+        launcher = reknit_run(ranks) if ours else torchrun(ranks)
+        variables["OUT"] = str(sandbox.directory)
+        super().__init__(sandbox, [*launcher, "train.py"], variables)
 
     def steps(self) -> list[tuple[int, float]]:
         """Return the number and the end time of each step that rank 0 has completed, including repeated ones."""
@@ -76,26 +67,14 @@ class Job:
         lines = log.read_text().split("\n")[:-1] if log.exists() else []
         return [(int(step), float(at)) for step, at in map(str.split, lines)]
 
-    def check_running(self) -> None:
-        if self._process.poll() is not None:
-            raise SystemExit(
-                f"the job ended early:\n{self._log.read_text(errors='replace')[-4000:]}"
-            )
-
-    def results(self) -> list[str]:
-        """Wait for the job, and return the digest of each rank's weights."""
-        if self._process.wait(TIMEOUT):
-            raise SystemExit(f"the job failed:\n{self._log.read_text(errors='replace')[-6000:]}")
-        return [path.read_text() for path in sorted(self.directory.glob("result-*"))]
-
 
 def source(script: str) -> Path:
     return WORKLOADS / "frameworks" / f"{script}.py"
 
 
 def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
-    expected = Job(stack, script, 3, ours=False).results()
-    job = Job(stack, script, 3, ours=True, KILL_AT=",".join(map(str, KILLS)))
+    expected = FrameworkJob(stack, script, 3, ours=False).results()
+    job = FrameworkJob(stack, script, 3, ours=True, KILL_AT=",".join(map(str, KILLS)))
     actual = job.results()
     pairs = itertools.pairwise(step for step, _ in job.steps())
     return {
@@ -109,7 +88,8 @@ def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
 def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
     """Let both jobs take turns on the machine, and compare their speed in several rounds after a warmup."""
     jobs = [
-        Job(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE) for ours in (True, False)
+        FrameworkJob(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE)
+        for ours in (True, False)
     ]
     while not all(job.steps() for job in jobs):
         for job in jobs:
@@ -119,10 +99,7 @@ def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, An
         time.time() + len(jobs) * (WARMUP_SECONDS + index * ROUND_SECONDS)
         for index in range(ROUNDS + 1)
     ]
-    runs = [
-        ClockedContender(job.tracker, lambda: time.time() > edges[-1], directory=job.directory)
-        for job in jobs
-    ]
+    runs = [ClockedContender(job.sandbox, lambda: time.time() > edges[-1]) for job in jobs]
     take_turns(runs, TIMEOUT, TURN_SECONDS)
     for job in jobs:
         job.check_running()
@@ -138,8 +115,8 @@ def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, An
 
 def measure_late(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
     """Compare the times from the end of the script's imports to its first step, after an early and a late kill."""
-    expected = Job(stack, script, 2, ours=False, **SLOW_DATA).results()
-    job = Job(stack, script, 2, ours=True, KILL_AT=f"{EARLY},{LATE}", **SLOW_DATA)
+    expected = FrameworkJob(stack, script, 2, ours=False, **SLOW_DATA).results()
+    job = FrameworkJob(stack, script, 2, ours=True, KILL_AT=f"{EARLY},{LATE}", **SLOW_DATA)
     identical = job.results() == expected
     starts = map(float, (job.directory / "starts").read_text().split()[1:])
     (_, early), (step, late) = (

@@ -41,12 +41,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from harness import machine, peer_environments, spot_systems, standbys
-from harness.job import NotInTime, wait_for
-from harness.offspring import ProcessTracker
-from harness.shock import WHOLE_WITHIN
-from harness.spot_systems import SpotRestart, SpotRing, SpotSystem, SpotTorchft, SpotTorchrun
-from harness.spot_trace import (
+from benchlib import machine, peer_environments, spot_systems, standbys
+from benchlib.fault_injection import WHOLE_WITHIN
+from benchlib.job import workspace
+from benchlib.spot_systems import SpotRestart, SpotRing, SpotSystem, SpotTorchft, SpotTorchrun
+from benchlib.spot_trace import (
     QUICK_TRACE,
     TRACE,
     Trace,
@@ -55,7 +54,9 @@ from harness.spot_trace import (
     steps_per_second,
     useful_steps,
 )
-from harness.steplog import StepRecord
+from harness import waiting
+from harness.step_log import Step
+from harness.waiting import WaitFailed
 
 MODES: dict[str, type[SpotSystem]] = {"reknit": SpotRing, "reknit-restart": SpotRestart}
 PEERS: dict[str, type[SpotSystem]] = {"torchrun": SpotTorchrun, "torchft": SpotTorchft}
@@ -83,22 +84,22 @@ def replay(system: SpotSystem, trace: Trace, start: float) -> int:
                 continue
             present.discard(action.node)
             if action.kind == "notice":
-                system.launchers[node].terminate()
+                system.launchers[node].process.terminate()
             else:
-                system.offspring.kill(node)
+                system.sandbox.kill(node)
                 system.launchers[node].wait()
         # A scheduler would restart a crashed launcher, so a crash must not cost a node for the rest
         # of the trace.
         for node in [system.nodes[index] for index in present]:
-            if system.launchers[node].poll() is not None:
+            if not system.launchers[node].is_running:
                 unexpected_exits += 1
-                system.offspring.kill(node)
+                system.sandbox.kill(node)
                 system.restore(node)
         time.sleep(0.02)
     return unexpected_exits
 
 
-def summary(records: list[StepRecord], trace: Trace, start: float) -> dict[str, Any]:
+def summary(records: list[Step], trace: Trace, start: float) -> dict[str, Any]:
     """Return the results of one system, given that its replay started at the wall-clock time `start`."""
     steps = useful_steps(records)
     baseline = [step for step in steps if start - BASELINE_SECONDS <= step.time <= start]
@@ -117,26 +118,26 @@ def summary(records: list[StepRecord], trace: Trace, start: float) -> dict[str, 
 
 def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
     """Run one system through the warmup, the failure-free period and the trace, and return its results."""
-    with ProcessTracker() as offspring:
-        system = SYSTEMS[name](offspring, directory, trace)
+    with workspace(directory) as sandbox:
+        system = SYSTEMS[name](sandbox, trace)
 
         def all_nodes_train() -> bool:
-            return any(step.nodes == trace.nodes for step in useful_steps(system.reader.look()))
+            return any(step.nodes == trace.nodes for step in useful_steps(system.reader.read()))
 
         try:
             system.start()
-            wait_for(f"{trace.nodes} training nodes", all_nodes_train, WHOLE_WITHIN, every=0.2)
+            waiting.until(all_nodes_train, f"{trace.nodes} training nodes", WHOLE_WITHIN, every=0.2)
             time.sleep(WARMUP_SECONDS)
             if isinstance(system, SpotRestart):
                 standbys.wait_until_ready(system.job)
-        except NotInTime as error:
+        except WaitFailed as error:
             _log((directory / "printed.log").read_text(errors="replace")[-2000:])
             return {"error": str(error)}
         time.sleep(BASELINE_SECONDS)
         start = time.time()
         unexpected_exits = replay(system, trace, start)
         system.stop()
-    results = summary(system.reader.look(), trace, start)
+    results = summary(system.reader.read(), trace, start)
     results |= {"unexpected_exits": unexpected_exits, "settings": system.settings}
     if isinstance(system, SpotTorchrun):
         saves = [json.loads(line) for line in (system.steps / "saves.log").read_text().splitlines()]

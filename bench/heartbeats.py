@@ -1,7 +1,7 @@
 """Measures the control plane's load with 1,000 workers: `python bench/heartbeats.py --workers 1000 --json`.
 
 The broker, the services and the job are real; the workers and agents are simulated (see
-harness/crowd.py). Each has its own connection, registers, subscribes to the same subjects as a real
+benchlib/simulated_members.py). Each has its own connection, registers, subscribes to the same subjects as a real
 one, and sends heartbeats at the same rate.
 
     cpu            The fraction of a core that the broker and each service use while no membership changes.
@@ -21,7 +21,6 @@ import itertools
 import json
 import socket
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -30,12 +29,13 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from harness import machine
-from harness.crowd import BEAT, WITHIN, SimulatedMembers
-from harness.figures import median_and_max, quantiles
-from harness.job import NAME, Job, Log, wait_for
-from harness.offspring import ProcessTracker
 
+from benchlib import machine
+from benchlib.job import NAME, BenchJob, Log, workspace
+from benchlib.simulated_members import BEAT, WITHIN, SimulatedMembers
+from benchlib.summaries import median_and_max, quantiles
+from harness import waiting
+from harness.sandbox import Sandbox
 from reknit._utils import msgpack_codec
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
@@ -94,8 +94,8 @@ class SimulatedJob:
 
     bus: BusThread
     log: Log
-    crowd: SimulatedMembers
-    offspring: ProcessTracker
+    members: SimulatedMembers
+    sandbox: Sandbox
 
     @property
     def world(self) -> WorldChanged:
@@ -205,21 +205,21 @@ def exits(cluster: SimulatedJob, victims: Sequence[str]) -> tuple[list[Event], l
         world, seq = cluster.world, cluster.log.places(WorldChanged)[-1]
         commit(cluster, number)
         time.sleep(PAUSE)
-        load, busy = machine.load(), machine.Busy.now(cluster.offspring)
+        load, busy = machine.load(), machine.Busy.now(cluster.sandbox)
         pid = next(member.pid for member in world.members if member.worker == victim)
         node = victim.rpartition("-")[0]
         ended = WorkerExited(
             worker=victim, incarnation=1, node=node, pid=pid, code=-9, signal="SIGKILL"
         )
-        cluster.crowd.send({"end": victim})
+        cluster.members.send({"end": victim})
         start_time, wall = time.monotonic(), time.time()
         cluster.bus.publish(NAME, ended)
-        took = [1e3 * (moment - start_time) for moment in cluster.crowd.arrivals(seq)]
-        others = round(machine.Busy.now(cluster.offspring).others_since(busy), 2)
+        took = [1e3 * (moment - start_time) for moment in cluster.members.arrivals(seq)]
+        others = round(machine.Busy.now(cluster.sandbox).others_since(busy), 2)
         p50, p99 = quantiles(took, (0.5, 0.99))
-        wait_for(
-            "the membership change",
+        waiting.until(
             lambda before=world: cluster.world.generation > before.generation,
+            "the membership change",
             WITHIN,
         )
         stages = stages_ms(cluster.log, wall)
@@ -242,7 +242,7 @@ def exits(cluster: SimulatedJob, victims: Sequence[str]) -> tuple[list[Event], l
             raise RuntimeError(
                 f"{victim} exited, but {cluster.world.removed} were removed: {cluster.world.reason}"
             )
-        cluster.crowd.send({"generation": cluster.world.generation})
+        cluster.members.send({"generation": cluster.world.generation})
     return found, arrivals
 
 
@@ -300,35 +300,29 @@ def measured(
         "agents": len(nodes),
         "machine": machine.describe(),
     }
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-        listener() as port,
-    ):
-        directory = keep or Path(path)
-        directory.mkdir(parents=True, exist_ok=True)
-        job = Job(offspring, directory, "steps_tiny.py")
-        job.start_plane()
+    with workspace(keep) as sandbox, listener() as port:
+        job = BenchJob(sandbox, "train.py")  # No node starts, so the script need not exist.
+        job.up()
         with job.listening() as (bus, log):
             endpoint = job.endpoint()
             assert endpoint is not None
-            crowd = SimulatedMembers(offspring, directory, endpoint, nodes, processes)
-            ids = crowd.connected()
+            members = SimulatedMembers(sandbox, endpoint, nodes, processes)
+            ids = members.connected()
             start_time = time.monotonic()
             register_all(bus, nodes, ids, port)
-            document["formation_s"] = round(max(crowd.arrivals(0)) - start_time, 2)
-            cluster = SimulatedJob(bus, log, crowd, offspring)
-            wait_for("the first membership", lambda: log.of(WorldChanged), WITHIN)
+            document["formation_s"] = round(max(members.arrivals(0)) - start_time, 2)
+            cluster = SimulatedJob(bus, log, members, sandbox)
+            waiting.until(lambda: log.of(WorldChanged), "the first membership", WITHIN)
             if len(cluster.world.members) != workers:
                 raise RuntimeError(
                     f"the first membership has only {len(cluster.world.members)} members: "
                     f"{cluster.world.reason}"
                 )
-            crowd.send({"generation": cluster.world.generation})
+            members.send({"generation": cluster.world.generation})
             commit(cluster, 0)
-            parts = {name: [pid] for name, pid in job.plane().items()} | {"crowd": crowd.pids}
+            parts = {name: [pid] for name, pid in job.plane().items()} | {"members": members.pids}
             time.sleep(SETTLE_SECONDS)
-            document |= idle_cpu(parts, seconds, offspring)
+            document |= idle_cpu(parts, seconds, sandbox)
             document["beats_a_second"] = round(
                 (workers / heartbeats.heartbeat_stride(workers) + len(nodes)) / BEAT
             )
@@ -341,7 +335,7 @@ def measured(
             document["memory_mib"] = memory(parts)
             document["world_bytes"] = len(msgpack_codec.encode(cluster.world))
             document["decode_ms"] = decode_ms(cluster.world)
-        job.stop()
+        job.terminate()
     document["delivered_ms"] = dict(
         zip(("p50", "p99", "max"), quantiles(arrivals, (0.5, 0.99, 1.0)), strict=True)
     )
@@ -351,7 +345,7 @@ def measured(
     return document
 
 
-def idle_cpu(parts: dict[str, list[int]], seconds: float, own: ProcessTracker) -> dict[str, Any]:
+def idle_cpu(parts: dict[str, list[int]], seconds: float, own: Sandbox) -> dict[str, Any]:
     """Measure the CPU use of each group of processes, in cores, and that of unrelated processes."""
     before, busy = {name: _used(pids) for name, pids in parts.items()}, machine.Busy.now(own)
     start_time = time.monotonic()

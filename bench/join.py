@@ -18,21 +18,15 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
 
-from harness import machine
-from harness.figures import median_and_max
-from harness.job import NAME, Job, wait_for
-from harness.offspring import ProcessTracker
-from harness.steplog import (
-    Reader,
-    StepRecord,
+from benchlib import machine
+from benchlib.job import NAME, BenchJob, workspace
+from benchlib.step_metrics import (
     active_at,
     excess_gap,
     gaps_over,
@@ -40,7 +34,10 @@ from harness.steplog import (
     step_seconds,
     whole,
 )
-
+from benchlib.summaries import median_and_max
+from harness import waiting
+from harness.sandbox import Sandbox
+from harness.step_log import Step, StepLog
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
@@ -101,32 +98,29 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
             file=sys.stderr,
         )
     found = []
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-    ):
-        steps = Path(path) / "steps"
+    with workspace() as sandbox:
+        steps = sandbox.directory / "steps"
         steps.mkdir()
         args = [str(steps), "--model", "wide", "--adam", "--slots", "3", "--micro-batch", "2"]
         args += ["--elsewhere", str(elsewhere)]
-        job = Job(offspring, Path(path), "steps_reknit.py", args, workers=workers)
+        job = BenchJob(sandbox, "steps_reknit.py", args, workers=workers)
         job.start()
-        reader = Reader(steps)
+        reader = StepLog(steps)
         with job.listening() as (bus, log):
             for _ in range(joins):
-                since = _wait_for_baseline(reader, offspring, workers)
+                since = _wait_for_baseline(reader, sandbox, workers)
                 found.append(
-                    _join(bus, log.received, reader, offspring, workers=workers, since=since)
+                    _join(bus, log.received, reader, sandbox, workers=workers, since=since)
                 )
                 print(found[-1], file=sys.stderr, flush=True)
                 reader.forget(time.time() - 60.0)
                 bus.publish(NAME, JobScaled(workers=workers))
-                wait_for(
-                    "the exit of the added worker",
+                waiting.until(
                     lambda: len(log.of(WorkerExited)) == len(found),
+                    "the exit of the added worker",
                     WITHIN,
                 )
-        job.stop()
+        job.terminate()
     details["joins"] = [asdict(join) for join in found]
     details["load_1m_at_end"] = machine.load()
     return summary(found) | {"details": details}
@@ -135,28 +129,30 @@ def measured(joins: int, workers: int, elsewhere: float) -> dict[str, Any]:
 def _join(
     bus: BusThread,
     log: Sequence[Received],
-    reader: Reader,
-    offspring: ProcessTracker,
+    reader: StepLog,
+    sandbox: Sandbox,
     *,
     workers: int,
     since: float,
 ) -> Join:
-    before = set(latest_steps(reader.look())) & set(offspring.alive())
-    generation = max(record.generation for record in reader.look() if record.pid in before)
-    load, busy = machine.load(), machine.Busy.now(offspring)
+    before = set(latest_steps(reader.read())) & set(sandbox.alive())
+    generation = max(record.generation for record in reader.read() if record.pid in before)
+    load, busy = machine.load(), machine.Busy.now(sandbox)
     requested_at = time.time()
     bus.publish(NAME, JobScaled(workers=workers + 1))
 
     def first_step_time() -> float | None:
-        done = reader.look()
+        done = reader.read()
         times = (active_at(done, pid, generation) for pid in {d.pid for d in done} - before)
         return next((at for at in times if at is not None and at > requested_at), None)
 
-    active = wait_for("the first step of the joining worker", first_step_time, WITHIN, every=0.1)
+    active = waiting.until(
+        first_step_time, "the first step of the joining worker", WITHIN, every=0.1
+    )
     time.sleep(max(0.0, active + AFTER - time.time()))
-    others = machine.Busy.now(offspring).others_since(busy)
+    others = machine.Busy.now(sandbox).others_since(busy)
     return join_of(
-        reader.look(),
+        reader.read(),
         log,
         before,
         since=since,
@@ -168,7 +164,7 @@ def _join(
 
 
 def join_of(
-    done: Sequence[StepRecord],
+    done: Sequence[Step],
     log: Sequence[Received],
     before: set[int],
     *,
@@ -257,7 +253,7 @@ def misses(found: dict[str, Any]) -> list[str]:
     )
 
 
-def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) -> float:
+def _wait_for_baseline(reader: StepLog, sandbox: Sandbox, workers: int) -> float:
     """Wait until all workers have trained undisturbed for several seconds and steps.
 
     Returns when that started.
@@ -265,20 +261,20 @@ def _wait_for_baseline(reader: Reader, offspring: ProcessTracker, workers: int) 
     start_time = time.time()
 
     def all_training() -> bool:
-        return whole(reader.look(), set(offspring.alive()), workers, start_time)
+        return whole(reader.read(), set(sandbox.alive()), workers, start_time)
 
-    wait_for(f"{workers} training workers", all_training, WITHIN, every=0.2)
+    waiting.until(all_training, f"{workers} training workers", WITHIN, every=0.2)
     since = time.time()
 
     def long_enough() -> bool:
-        counts = Counter(record.pid for record in reader.look() if record.time > since)
+        counts = Counter(record.pid for record in reader.read() if record.time > since)
         return (
             time.time() - since >= BASELINE_SECONDS
             and len(counts) == workers
             and min(counts.values()) >= STEPS
         )
 
-    wait_for(f"{STEPS} steps", long_enough, WITHIN, every=0.2)
+    waiting.until(long_enough, f"{STEPS} steps", WITHIN, every=0.2)
     return since
 
 

@@ -14,15 +14,13 @@ import argparse
 import contextlib
 import json
 import sys
-import tempfile
 import time
-from pathlib import Path
 from typing import Any
 
 import psutil
-from harness import machine
-from harness.job import SCRIPTS
-from harness.offspring import ProcessTracker
+
+from benchlib import machine
+from benchlib.job import SCRIPTS, workspace
 
 GRADIENT_GB = 81_912_576 * 4 / 1e9
 MAX_RATIO = 1.5
@@ -40,26 +38,20 @@ RING_RUNS = {
 def peak_memory(command: list[str]) -> dict[str, float]:
     """Run a Python module, and return the peak PSS in GB of its process tree and of the largest process in it."""
     total = largest = 0
-    with tempfile.TemporaryDirectory(prefix="bench-") as directory, ProcessTracker() as offspring:
-        log, env = (
-            Path(directory, "printed.log"),
-            {"REKNIT_HOME": directory, "OMP_NUM_THREADS": "1"},
-        )
-        process = offspring.start(
-            [sys.executable, "-m", *command], tag="job", log=log, env=env, cwd=Path(directory)
+    with workspace() as sandbox:
+        process = sandbox.spawn(
+            [sys.executable, "-m", *command], variables={"OMP_NUM_THREADS": "1"}
         )
         root = psutil.Process(process.pid)
-        while process.poll() is None:
+        while process.is_running:
             sizes = [0]
             for member in (root, *root.children(recursive=True)):
                 with contextlib.suppress(psutil.Error):
                     sizes.append(member.memory_full_info().pss)
             total, largest = max(total, sum(sizes)), max(largest, *sizes)
             time.sleep(0.1)
-        if process.returncode:
-            raise RuntimeError(
-                f"{command[0]} exited with code {process.returncode}:\n{log.read_text()[-3000:]}"
-            )
+        if code := process.wait():
+            raise RuntimeError(f"{command[0]} exited with code {code}:\n{process.shown[-3000:]}")
     return {"total_gb": round(total / 1e9, 2), "worker_gb": round(largest / 1e9, 2)}
 
 

@@ -50,23 +50,23 @@ import functools
 import json
 import random
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from harness import machine, peer_environments, restart_comparison
-from harness.figures import median_and_max
-from harness.hosts import NoNetworks, own_network
-from harness.job import NotInTime
-from harness.offspring import ProcessTracker
-from harness.shock import FaultResult, System, inject_fault, until_whole
-from harness.system_ft_launcher import FtLauncher
-from harness.system_reknit import Importing, Reknit, Restarted
-from harness.system_torchft import Torchft, TunedTorchft
-from harness.system_torchrun import Torchrun
+from benchlib import machine, peer_environments, restart_comparison
+from benchlib.fault_injection import FaultResult, System, inject_fault, until_whole
+from benchlib.job import workspace
+from benchlib.summaries import median_and_max
+from benchlib.system_ft_launcher import FtLauncher
+from benchlib.system_reknit import Importing, Reknit, Restarted
+from benchlib.system_torchft import Torchft, TunedTorchft
+from benchlib.system_torchrun import Torchrun
+from harness.hosts import NoHosts, enter_private_network
+from harness.sandbox import Sandbox
+from harness.waiting import WaitFailed
 
 
 @dataclass(frozen=True)
@@ -157,22 +157,21 @@ def measure(name: str, options: Options) -> list[FaultResult]:
     while len(faults) < count:
         run += 1
         with (
-            ProcessTracker() as offspring,
-            _run_directory(options.keep, f"{name}-{options.event}-{run}") as directory,
+            _new_workspace(options.keep, f"{name}-{options.event}-{run}") as sandbox,
         ):
-            system = SYSTEMS[name](offspring, directory, options.event, options.workers)
+            system = SYSTEMS[name](sandbox, options.event, options.workers)
             these: list[FaultResult] = []
             try:
                 system.start()
-                until_whole(system, offspring, options.workers, 0.0)
+                until_whole(system, sandbox, options.workers, 0.0)
                 system.settle()
-                for fault in _faults(system, offspring, options.workers, rng, count - len(faults)):
+                for fault in _faults(system, sandbox, options.workers, rng, count - len(faults)):
                     these.append(fault)
                     _log(f"{name}: {fault}")
-            except NotInTime as late:
+            except WaitFailed as late:
                 _log(f"{name}: {late}")
                 if not these or these[-1].recover_s is not None:
-                    _log(_tail(directory / "printed.log"))
+                    _log(_tail(sandbox.directory / "printed.log"))
                     if run > count:
                         raise
             faults += system.stages(these)
@@ -181,25 +180,22 @@ def measure(name: str, options: Options) -> list[FaultResult]:
 
 
 def _faults(
-    system: System, offspring: ProcessTracker, workers: int, rng: random.Random, count: int
+    system: System, sandbox: Sandbox, workers: int, rng: random.Random, count: int
 ) -> Iterator[FaultResult]:
     hit: Counter[str] = Counter()
     for _ in range(min(count, system.faults_per_run or count)):
-        fault = inject_fault(system, offspring, workers, rng, hit)
+        fault = inject_fault(system, sandbox, workers, rng, hit)
         yield fault
         if fault.recover_s is None:
-            raise NotInTime(f"no recovery within {system.within:g} s after {fault.victim} was hit")
+            raise WaitFailed(f"no recovery within {system.within:g} s after {fault.victim} was hit")
 
 
-@contextlib.contextmanager
-def _run_directory(keep: Path | None, name: str) -> Iterator[Path]:
-    if keep is not None:
-        directory = keep.absolute() / name
-        directory.mkdir(parents=True)
-        yield directory
-        return
-    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path:
-        yield Path(path)
+def _new_workspace(keep: Path | None, name: str) -> contextlib.AbstractContextManager[Sandbox]:
+    if keep is None:
+        return workspace()
+    directory = keep.absolute() / name
+    directory.mkdir(parents=True)  # The logs of an earlier run would falsify the result.
+    return workspace(directory)
 
 
 def summary(event: str, faults: list[FaultResult]) -> dict[str, Any]:
@@ -304,7 +300,7 @@ def measured(systems: list[str], options: Options) -> dict[str, Any]:
             workers=options.workers,
             kills=options.peer_count,
             seed=options.seed,
-            new_directory=functools.partial(_run_directory, options.keep),
+            new_workspace=functools.partial(_new_workspace, options.keep),
         )
     for name in systems:
         faults = measure(name, options)
@@ -414,8 +410,8 @@ def main() -> int:
         )
     if args.event == "silent-host":
         try:
-            own_network()
-        except NoNetworks as error:
+            enter_private_network()
+        except NoHosts as error:
             parser.exit(1, f"failed to create network namespaces: {error}\n")
     peer_count = (
         args.peer_count if args.peer_count is not None else min(args.count, DEFAULT_PEER_COUNT)

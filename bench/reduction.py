@@ -35,7 +35,6 @@ import shutil
 import signal
 import statistics
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -43,16 +42,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from allreduce import IDLE_TIMEOUT, Group
-from harness import machine, steplog
-from harness.figures import median_and_max
-from harness.hosts import Hosts, NoNetworks, own_network
-from harness.job import SCRIPTS, Job, Log, NotInTime, wait_for
-from harness.offspring import ProcessTracker
-from harness.processes import Processes
-from workloads.reduce_peer import filled
-
+from benchlib import machine, step_metrics
+from benchlib.job import SCRIPTS, BenchJob, Log, workspace
+from benchlib.reduce_peers import Group
+from benchlib.summaries import median_and_max
+from benchlib.system import WorkerProcesses
+from harness import waiting
+from harness.hosts import Hosts, NoHosts, enter_private_network
+from harness.sandbox import Sandbox
+from harness.step_log import Step
+from harness.waiting import WaitFailed
 from reknit.events import JobFinished, ReductionSelected
+from workloads.reduce_peer import filled
 
 TARGETS = {"ratio_vs_ring": 1.6, "ratio_vs_gloo": 1.3, "ratio_bf16": 1.7}
 MIN_TRAINING_RATIO = 1.2
@@ -78,6 +79,8 @@ RECOVERY_SIZE = 3
 CALM = (1.0, 1.5)
 """The range of the random time, in seconds, for which the complete job trains before each kill."""
 TIMEOUT = 240.0
+IDLE_TIMEOUT = 10.0
+"""Maximum seconds that a round waits for an idle machine."""
 
 
 class ServersNotUsed(Exception):
@@ -85,34 +88,31 @@ class ServersNotUsed(Exception):
 
 
 @contextlib.contextmanager
-def _workspace() -> Iterator[tuple[ProcessTracker, Path]]:
-    """Yield a process tracker and a temporary directory.
+def _workspace() -> Iterator[tuple[Sandbox, Path]]:
+    """Yield a sandbox and its directory.
 
     After a timeout, print the output of the processes.
     """
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-    ):
+    with workspace() as sandbox:
         try:
-            yield offspring, Path(path)
-        except (NotInTime, ServersNotUsed):
-            for log in Path(path).rglob("*.log"):
+            yield sandbox, sandbox.directory
+        except (WaitFailed, ServersNotUsed):
+            for log in sandbox.directory.rglob("*.log"):
                 print(f"--- {log.name}\n{log.read_text(errors='replace')[-2000:]}", file=sys.stderr)
             raise
 
 
 @contextlib.contextmanager
-def _limited_network(mbit: float) -> Iterator[tuple[ProcessTracker, Path, Hosts]]:
+def _limited_network(mbit: float) -> Iterator[tuple[Sandbox, Path, Hosts]]:
     with (
-        _workspace() as (offspring, directory),
-        contextlib.closing(Hosts(offspring, directory, mbit=mbit)) as network,
+        _workspace() as (sandbox, directory),
+        Hosts(local=True, mbit=mbit) as network,
     ):
-        yield offspring, directory, network
-        offspring.end()  # The processes need the bridge to shut down gracefully.
+        yield sandbox, directory, network
+        sandbox.terminate()  # The processes need the bridge to shut down gracefully.
 
 
-# ------------------------------------------------------------------------------------------------------ The all-reduce
+# The all-reduce
 
 
 def expected_hash(floats: int, *, bf16: bool) -> str:
@@ -159,13 +159,13 @@ def describe_choice(selected: ReductionSelected) -> dict[str, Any]:
 def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
     """Measure the all-reduce of all systems on the same hosts, and return that section of the report."""
     expected = {bf16: expected_hash(args.floats, bf16=bf16) for bf16 in (False, True)}
-    with _limited_network(args.mbit) as (offspring, directory, network), ExitStack() as stack:
+    with _limited_network(args.mbit) as (sandbox, directory, network), ExitStack() as stack:
         hosts = [network.add() for _ in range(WORKERS)]
         servers = Group(
             "server",
             SERVERS,
             directory,
-            offspring,
+            sandbox,
             stack,
             hosts=[network.add() for _ in range(SERVERS)],
         )
@@ -177,7 +177,7 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
             flags = ("--slots-each=1", f"--trailer={TRAILER}", *flags)
             system = "gloo" if name == "gloo" else "ring"
             return Group(
-                system, WORKERS, directory / name, offspring, stack, hosts=hosts, flags=flags
+                system, WORKERS, directory / name, sandbox, stack, hosts=hosts, flags=flags
             )
 
         used = {"ring": 0, "gloo": 0, "servers": SERVERS, "servers_bf16": SERVERS, "one_server": 1}
@@ -246,7 +246,7 @@ def summarize_times(ms: dict[str, list[float]]) -> dict[str, Any]:
     }
 
 
-# ------------------------------------------------------------------------------------------------------------ Training
+# Training
 
 
 def _uses(log: Log, servers: Collection[str]) -> bool:
@@ -261,17 +261,16 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
     Only the last third of the steps is measured, because each node imports torch once more after
     the first step.
     """
-    with _limited_network(args.mbit) as (offspring, directory, network):
-        workers = Processes(offspring, directory)
+    with _limited_network(args.mbit) as (sandbox, directory, network):
+        workers = WorkerProcesses(sandbox)
         options = [
             f"--model={MODEL}",
             f"--slots={WORKERS}",
             "--micro-batch=1",
             f"--steps={args.steps}",
         ]
-        job = Job(
-            offspring,
-            directory,
+        job = BenchJob(
+            sandbox,
             "steps_reknit.py",
             [*workers.script_args, *options],
             nodes=WORKERS,
@@ -285,15 +284,17 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
         for name, host in servers.items():
             job.start_server(name, host)
         with job.listening() as (_bus, log):
-            wait_for("the end of the job", job.ended, TIMEOUT, every=0.5)
-            (finished,) = wait_for("the outcome of the job", lambda: log.of(JobFinished), 10.0)
+            waiting.until(job.has_ended, "the end of the job", TIMEOUT, every=0.5)
+            (finished,) = waiting.until(lambda: log.of(JobFinished), "the outcome of the job", 10.0)
         if finished.outcome != "completed":
             raise RuntimeError(
-                f"the job {system} did not complete: {finished.reason}\n{job.printed()}"
+                f"the job {system} did not complete: {finished.reason}\n{job.describe()}"
             )
-        if "--overlap is disabled" in job.log_file.read_text(errors="replace"):
-            raise RuntimeError(f"a worker of the job {system} disabled --overlap:\n{job.printed()}")
-        done = [record for record in workers.reader.look() if record.step >= 2 * args.steps // 3]
+        if "--overlap is disabled" in (directory / "printed.log").read_text(errors="replace"):
+            raise RuntimeError(
+                f"a worker of the job {system} disabled --overlap:\n{job.describe()}"
+            )
+        done = [record for record in workers.reader.read() if record.step >= 2 * args.steps // 3]
         since = min(record.time for record in done)
         changed = any(
             isinstance(one.event, ReductionSelected) and one.time > since for one in log.received
@@ -302,14 +303,14 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             raise ServersNotUsed(
                 f"the job {system} chose these servers: {log.of(ReductionSelected)}"
             )
-    seconds = steplog.step_seconds(done, {record.pid for record in done}, since, math.inf)
+    seconds = step_metrics.step_seconds(done, {record.pid for record in done}, since, math.inf)
     assert seconds is not None
     return seconds, finished.state_hash
 
 
 def train_ddp(args: argparse.Namespace) -> float:
     """Train the same model with DDP over gloo, and return the median seconds per step."""
-    with _limited_network(args.mbit) as (offspring, directory, network):
+    with _limited_network(args.mbit) as (sandbox, directory, network):
         command = [
             sys.executable,
             str(SCRIPTS / "speed_ddp.py"),
@@ -319,12 +320,10 @@ def train_ddp(args: argparse.Namespace) -> float:
         command += [f"--slots={WORKERS}", f"--workers={WORKERS}", f"--batch={WORKERS}"]
         env = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
         for rank, host in enumerate([network.add() for _ in range(WORKERS)]):
-            on_host = [*host.prefix, *command, f"--rank={rank}"]
-            offspring.start(
-                on_host, tag="ddp", log=directory / "printed.log", env=env, cwd=directory
-            )
-        wait_for(
-            "DDP", lambda: len(list(directory.glob("*.metered"))) == WORKERS, TIMEOUT, every=0.5
+            on_host = [*host.wrap, *command, f"--rank={rank}"]
+            sandbox.spawn(on_host, variables=env)
+        waiting.until(
+            lambda: len(list(directory.glob("*.metered"))) == WORKERS, "DDP", TIMEOUT, every=0.5
         )
         metered = [json.loads(file.read_text()) for file in directory.glob("*.metered")]
     return float(statistics.median(entry["step_ms_median"] for entry in metered)) / 1e3
@@ -381,12 +380,10 @@ def summarize_training(
     }
 
 
-# ------------------------------------------------------------------------------------------------------------ Recovery
+# Recovery
 
 
-def second_step_at(
-    done: Sequence[steplog.StepRecord], pids: Collection[int], since: float
-) -> float | None:
+def second_step_at(done: Sequence[Step], pids: Collection[int], since: float) -> float | None:
     """Return the time by which all of these workers had completed two steps after `since`, or None if one has not."""
     times = [
         sorted(record.time for record in done if record.pid == pid and record.time > since)
@@ -395,32 +392,33 @@ def second_step_at(
     return max(own[1] for own in times) if all(len(own) >= 2 for own in times) else None
 
 
-def next_step_delay(workers: Processes, killed_at: float, survivors: Collection[int]) -> float:
+def next_step_delay(
+    workers: WorkerProcesses, killed_at: float, survivors: Collection[int]
+) -> float:
     """Wait for the steps after a kill, and return by how many seconds the longest one exceeds a normal step.
 
     Two steps count, because the all-reduce of the first one may already have been complete at the
     time of the kill.
     """
     reader = workers.reader
-    until = wait_for(
-        "two steps", lambda: second_step_at(reader.look(), survivors, killed_at), TIMEOUT, every=0.2
+    until = waiting.until(
+        lambda: second_step_at(reader.read(), survivors, killed_at), "two steps", TIMEOUT, every=0.2
     )
-    normal = steplog.step_seconds(reader.done, survivors, killed_at - CALM[0], killed_at)
+    normal = step_metrics.step_seconds(reader.read(), survivors, killed_at - CALM[0], killed_at)
     if normal is None:
-        raise NotInTime(
+        raise WaitFailed(
             f"the workers completed fewer than two steps in the {CALM[0]:g} s before a kill"
         )
-    return steplog.excess_gap(reader.done, survivors, killed_at, until, normal)
+    return step_metrics.excess_gap(reader.read(), survivors, killed_at, until, normal)
 
 
 def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
     """Kill servers and workers of one job alternately, and return that section of the report."""
     delays: dict[str, list[float]] = {"server": [], "worker": []}
-    with _workspace() as (offspring, directory):
-        workers = Processes(offspring, directory)
-        job = Job(
-            offspring,
-            directory,
+    with _workspace() as (sandbox, _):
+        workers = WorkerProcesses(sandbox)
+        job = BenchJob(
+            sandbox,
             "steps_reknit.py",
             [*workers.script_args, f"--slots={RECOVERY_SIZE}"],
             # Workers on one node would add their gradients before they upload them.
@@ -438,12 +436,12 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
                 since = time.time()
 
                 def is_complete() -> bool:
-                    done = workers.reader.look()
-                    return _uses(log, servers) and steplog.whole(
-                        done, offspring.alive(), RECOVERY_SIZE, since
+                    done = workers.reader.read()
+                    return _uses(log, servers) and step_metrics.whole(
+                        done, sandbox.alive(), RECOVERY_SIZE, since
                     )
 
-                wait_for("all workers and servers", is_complete, TIMEOUT, every=0.2)
+                waiting.until(is_complete, "all workers and servers", TIMEOUT, every=0.2)
                 time.sleep(random.uniform(*CALM))
                 return workers.workers()
 
@@ -451,7 +449,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
                 pids = set[int]().union(*train_undisturbed().values())
                 server = servers.pop(f"rs{number}")
                 killed_at = time.time()
-                server.kill()
+                server.process.kill()
                 delays["server"].append(next_step_delay(workers, killed_at, pids))
                 replacement = f"rs{number + RECOVERY_SIZE}"
                 servers[replacement] = job.start_server(replacement)
@@ -463,7 +461,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
                 delays["worker"].append(
                     next_step_delay(workers, workers.signal(victim, signal.SIGKILL), pids)
                 )
-        job.stop()
+        job.terminate()
     return {
         f"{victim}_delay_s": {
             **median_and_max(seconds),
@@ -473,7 +471,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-# ---------------------------------------------------------------------------------------------------------- The report
+# The report
 
 SECTIONS: dict[str, Callable[[argparse.Namespace], dict[str, Any]]] = {
     "allreduce": measure_allreduce,
@@ -578,9 +576,9 @@ def main() -> int:
         if args.only != ["recovery"]:
             if not shutil.which("tc"):
                 parser.error("tc is missing; install it with: apt-get install iproute2")
-            own_network()
+            enter_private_network()
         report = measured(args)
-    except NoNetworks as error:
+    except NoHosts as error:
         parser.error(f"failed to create the simulated hosts: {error}")
     if args.json:
         print(json.dumps(report, indent=2))

@@ -21,7 +21,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from harness import drift, machine
+from benchlib import machine, regressions
 
 BENCH_DIR = Path(__file__).resolve().parent
 PARTS: dict[str, tuple[str, ...]] = {
@@ -99,7 +99,7 @@ def run_benchmark(
 
 def compare(commit: str, names: list[str], minutes: float) -> int:
     """Print the comparison with another commit, and return the exit status."""
-    headlines = {name: drift.HEADLINES[name] for name in names}
+    headlines = {name: regressions.HEADLINES[name] for name in names}
 
     def report_of(command: tuple[str, ...], source: Path, timeout: float) -> Any:
         report, problem = run_benchmark(command, source, timeout)
@@ -108,13 +108,13 @@ def compare(commit: str, names: list[str], minutes: float) -> int:
         )
         return report
 
-    with drift.checked_out(BENCH_DIR.parent, commit) as other:
+    with regressions.checked_out(BENCH_DIR.parent, commit) as other:
         sources = {"current": BENCH_DIR.parent, "other": other}
-        ratios = drift.compare(sources, headlines, report_of, 60 * minutes)
+        ratios = regressions.compare(sources, headlines, report_of, 60 * minutes)
     missed = {
         name: why
         for name, sides in ratios.items()
-        if (why := drift.verdict(sides["current"], sides["other"]))
+        if (why := regressions.verdict(sides["current"], sides["other"]))
     }
     print(
         json.dumps(
@@ -133,7 +133,10 @@ def main() -> int:
         "--compare", metavar="COMMIT", help="compare the headline ratios with those of this commit"
     )
     parser.add_argument(
-        "--only", nargs="+", choices=drift.HEADLINES, help="the ratios to compare (default: all)"
+        "--only",
+        nargs="+",
+        choices=regressions.HEADLINES,
+        help="the ratios to compare (default: all)",
     )
     parser.add_argument(
         "--minutes", type=float, default=30.0, help="the time limit of the comparison"
@@ -143,7 +146,9 @@ def main() -> int:
         parser.error("--only selects the ratios of a comparison, so it needs --compare")
     if options.compare:
         try:
-            return compare(options.compare, options.only or list(drift.HEADLINES), options.minutes)
+            return compare(
+                options.compare, options.only or list(regressions.HEADLINES), options.minutes
+            )
         except subprocess.CalledProcessError as error:
             parser.error(
                 f"failed to prepare {options.compare}, which must be a commit of this repository: "

@@ -26,14 +26,14 @@ import os
 import sys
 from multiprocessing.connection import Connection
 
-from harness.scale.cost import Cost
+from benchlib.scale.cost import Cost
 
 TOPICS = ("checkpoints", "restores", "collectives", "restarts", "event_log")
 
 
 def _send_costs(topic: str, results: Connection) -> None:
     os.dup2(2, 1)  # stdout is reserved for the report, and libraries such as gloo print to it.
-    results.send(importlib.import_module(f"harness.scale.{topic}").measure())
+    results.send(importlib.import_module(f"benchlib.scale.{topic}").measure())
 
 
 def measure(topic: str) -> list[Cost]:

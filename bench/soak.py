@@ -32,18 +32,17 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from harness import resize_checks
-from harness.hosts import NoNetworks, own_network
-from harness.job import NAME
-from harness.offspring import ProcessTracker
-from harness.soak import checks, leftovers, reference, schedule
-from harness.soak.cluster import Cluster
-from harness.soak.commands import Timeline, holds_within, run
-from harness.soak.observer import Observer
-from harness.soak.records import Records
-from harness.soak.rendezvous import RendezvousCluster
-from harness.soak.resources import Resources
-from harness.soak.scenario import RunFailed, Scenario, Stalled
+from benchlib import resize_checks
+from benchlib.job import NAME, workspace
+from benchlib.soak import checks, leftovers, reference, schedule
+from benchlib.soak.cluster import Cluster
+from benchlib.soak.commands import Timeline, holds_within, run
+from benchlib.soak.observer import Observer
+from benchlib.soak.records import Records
+from benchlib.soak.rendezvous import RendezvousCluster
+from benchlib.soak.resources import Resources
+from benchlib.soak.scenario import RunFailed, Scenario, Stalled
+from harness.hosts import NoHosts, enter_private_network
 from workloads.soak_records import SAMPLES, STEPS_PER_EPOCH
 
 MIN_FAULTS_PER_MINUTE = 5
@@ -172,7 +171,7 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     (directory / "logs").mkdir()
     timeline = Timeline(directory / "timeline.log")
     timeline.log(f"seed {args.seed}, {args.mode} mode; the logs are in {directory}")
-    with ProcessTracker() as tracker, contextlib.ExitStack() as cleanup:
+    with workspace(directory) as sandbox, contextlib.ExitStack() as cleanup:
         # A signal only cancels the task, so a second signal cannot interrupt the synchronous
         # cleanup.
         task = asyncio.current_task()
@@ -180,7 +179,7 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         observer = Observer(Records(directory), timeline)
-        cluster = CLUSTERS[args.control_plane](args.mode, tracker, directory, observer, timeline)
+        cluster = CLUSTERS[args.control_plane](args.mode, sandbox, directory, observer, timeline)
         cleanup.callback(cluster.destroy)
         return await measure(cluster, timeline, args)
 
@@ -236,8 +235,8 @@ def disable_dns() -> None:
 def main() -> int:
     args = parse_arguments()
     try:
-        own_network("--mount")
-    except NoNetworks as error:
+        enter_private_network("--mount")
+    except NoHosts as error:
         sys.exit(f"failed to create namespaces: {error}")
     run("mount", "-t", "tmpfs", "soak", leftovers.SHARED_MEMORY)
     disable_dns()

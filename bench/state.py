@@ -5,7 +5,7 @@
     python bench/state.py --only throughput --scripts mlp
 
 `resume` kills ranks of a job with three ranks and a snapshot after every step. `throughput` uses
-two ranks and the default settings; see harness/state_runs.py. `overhead` is the share of the time
+two ranks and the default settings; see benchlib/state_runs.py. `overhead` is the share of the time
 that the ranks spend between two steps at the default interval, which includes snapshots, digests
 and coordination. Exit status 1 means a missed target.
 """
@@ -21,13 +21,12 @@ import random
 import signal
 import statistics
 import sys
-import tempfile
 import time
-from pathlib import Path
 from typing import Any
 
-from harness.offspring import ProcessTracker
-from harness.state_runs import ENDLESS, REKNIT, TORCHRUN, Run, blocked_share, measure_throughput
+from benchlib.job import workspace
+from benchlib.state_runs import ENDLESS, Run, blocked_share, measure_throughput
+from harness.job import reknit_run, torchrun
 
 RANKS = 3
 SIZES = {
@@ -64,7 +63,7 @@ def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tup
             ours = [record for record in run.steps(rank) if record["attempt"] == attempt]
             return ours[-2:] if len(ours) >= 2 and ours[-1]["step"] >= step else []
 
-        run.wait_until(recent)
+        run.wait_for(recent, f"step {step}", every=0.02)
         if step == moments[-1]:
             (run.directory / f"kill-{rng.randrange(RANKS)}-in-restore").touch()
             (run.directory / f"kill-{rank}-in-snapshot").touch()
@@ -95,34 +94,25 @@ def measure_recovery(run: Run, sent: list[tuple[int, float]]) -> dict[str, Any]:
 
 def measure_overhead(script: str) -> dict[str, Any]:
     """Measure whole snapshot intervals after the warmup."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
-        run = Run(offspring, Path(path, "overhead"), REKNIT, RANKS, script, "overhead", ENDLESS)
+    with workspace() as sandbox:
+        run = Run(sandbox, reknit_run, RANKS, script, "overhead", ENDLESS)
         first = run.warm_up()
 
         def later_snapshots() -> list[int]:
             return [index for index in run.snapshots() if index > first]
 
         time.sleep(MIN_SECONDS)
-        run.wait_until(lambda: len(later_snapshots()) >= MIN_SNAPSHOTS, 0.5)
+        run.wait_for(lambda: len(later_snapshots()) >= MIN_SNAPSHOTS, "the snapshots", every=0.5)
         taken = later_snapshots()
         return {"overhead": blocked_share(run, first, taken[-1]), "snapshots": len(taken)}
 
 
 def measure_resume(script: str, rng: random.Random) -> dict[str, Any]:
     steps, kills = SIZES[script]
-    with tempfile.TemporaryDirectory(prefix="bench-") as path, ProcessTracker() as offspring:
-        expected = Run(
-            offspring, Path(path, "reference"), TORCHRUN, RANKS, script, "reference", steps
-        ).results()
-        run = Run(
-            offspring,
-            Path(path, "kills"),
-            [*REKNIT, "--max-restarts=100"],
-            RANKS,
-            script,
-            "kills",
-            steps,
-        )
+    with workspace() as sandbox:
+        expected = Run(sandbox, torchrun, RANKS, script, "reference", steps).results()
+    with workspace() as sandbox:
+        run = Run(sandbox, reknit_run, RANKS, script, "kills", steps, flags=["--max-restarts=100"])
         sent = kill_ranks(run, steps, kills, rng)
         return {"identical": run.results() == expected, **measure_recovery(run, sent)}
 

@@ -25,15 +25,15 @@ import argparse
 import json
 import statistics
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import machine
-from harness.job import SCRIPTS, Job, NotInTime, wait_for
-from harness.offspring import ProcessTracker
+from benchlib import machine
+from benchlib.job import SCRIPTS, BenchJob, workspace
+from harness import waiting
+from harness.waiting import WaitFailed
 
 MIN_RATIO = {"mlp": 1.2, "conv": 1.0, "transformer": 1.0}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
@@ -80,29 +80,20 @@ class Setting:
         ]
 
 
-def turn(
-    system: str, setting: Setting, prepare: Callable[[Path], list[str]] = lambda _home: []
-) -> Metered:
+def turn(system: str, setting: Setting) -> Metered:
     """Train with one system until all workers have reported, and return the mean of their measurements.
 
-    `prepare` receives reknit's state directory and returns additional flags for `reknit run`.
-
     Raises:
-        NotInTime: If the workers do not finish the measurement in time.
+        WaitFailed: If the workers do not finish the measurement in time.
     """
     machine.wait_until_quiet(IDLE_TIMEOUT)
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as path,
-        ProcessTracker() as offspring,
-    ):
-        directory = Path(path)
+    with workspace() as sandbox:
+        directory = sandbox.directory
         log = directory / "printed.log"
         args = [str(directory), *setting.args]
         if system == "reknit":
-            flags = prepare(directory) + (["--no-shared-memory"] if setting.tcp else [])
-            Job(
-                offspring, directory, "speed_reknit.py", args, workers=setting.workers, flags=flags
-            ).start()
+            flags = ["--no-shared-memory"] if setting.tcp else []
+            BenchJob(sandbox, "speed_reknit.py", args, workers=setting.workers, flags=flags).start()
         else:
             command = [
                 sys.executable,
@@ -112,23 +103,25 @@ def turn(
                 str(setting.workers),
             ]
             env = {"OMP_NUM_THREADS": "1"} | ALLOCATOR
-            offspring.start(command, tag="ddp", log=log, env=env, cwd=directory)
+            sandbox.spawn(command, variables=env)
 
         def result_files(suffix: str) -> list[Path] | None:
             found = list(directory.glob(f"*.{suffix}"))
             return found if len(found) == setting.workers else None
 
         try:
-            wait_for("the warm-up", lambda: result_files("began"), START + setting.warm, every=0.1)
-            before = machine.Busy.now(offspring)
-            files = wait_for(
-                "the measurement",
+            waiting.until(
+                lambda: result_files("began"), "the warm-up", START + setting.warm, every=0.1
+            )
+            before = machine.Busy.now(sandbox)
+            files = waiting.until(
                 lambda: result_files("metered"),
+                "the measurement",
                 START + setting.seconds,
                 every=0.1,
             )
-            others = machine.Busy.now(offspring).others_since(before)
-        except NotInTime:
+            others = machine.Busy.now(sandbox).others_since(before)
+        except WaitFailed:
             print(log.read_text(errors="replace")[-2000:], file=sys.stderr)
             raise
         metered = [json.loads(file.read_text()) for file in files]

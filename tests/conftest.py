@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from harness import sweeper
+from harness.sandbox import Sandbox
 from reknit.config.child_process_env import Endpoint
-from support import sweeper
 from support.buses import Broker
-from support.launchers import Sandbox
 
 # Results should depend neither on the load of the machine nor on random draws. To search for new
 # counterexamples, pass
@@ -32,11 +32,8 @@ os.register_at_fork(after_in_parent=_resume_collector, after_in_child=_resume_co
 @pytest.fixture
 def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
     """Provide a temporary state directory, and kill all processes that the test leaves running."""
-    made = Sandbox(tmp_path)
-    try:
-        yield made
-    finally:
-        made.clean()
+    with Sandbox(tmp_path) as created:
+        yield created
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A clock for scripts that take turns on the machine; see `ClockedContender` in harness/in_turns.py."""
+"""A clock for scripts that take turns on the machine; see `ClockedContender` in benchlib/time_slicing.py."""
 
 import mmap
 import time

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from support.agents import until
-from support.launchers import Command, Sandbox
+from harness.sandbox import Command, Sandbox
+from harness.waiting import until
 
 
 def test_wait_fails_with_the_output_of_the_program_that_exited(sandbox: Sandbox) -> None:

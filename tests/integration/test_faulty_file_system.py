@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import until
+from harness.waiting import TIMEOUT, until
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
-from support.timeouts import TIMEOUT
 
 pytestmark = pytest.mark.slow
 

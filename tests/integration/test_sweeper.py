@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import alive, until
+from harness.waiting import until
+from support.agents import alive
 
 RUN = """
 import signal, subprocess, sys
-from support import sweeper
+from harness import sweeper
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell makes its background jobs ignore SIGINT.
 kept = sweeper.start()
 print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)

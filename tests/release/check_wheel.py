@@ -22,8 +22,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from harness.sandbox import Command, Sandbox
 from support.documentation import ROOT, code_blocks, program
-from support.launchers import Command, Sandbox
 from support.runs.probes import poll
 
 pytestmark = pytest.mark.timeout(3600)

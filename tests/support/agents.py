@@ -17,6 +17,7 @@ from typing import Literal, TypeVar
 
 import psutil
 
+from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
@@ -32,32 +33,10 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from support import background
-from support.timeouts import TIMEOUT
 
 E = TypeVar("E")
 PRELOAD = "REKNIT_PRELOAD_MODULES"
 PRELOAD_DIRECTORY = Path(__file__).with_name("agent_preload")
-
-
-def until(
-    condition: Callable[[], E | None], what: str, seconds: float = TIMEOUT, every: float = 0.01
-) -> E:
-    """Poll until the condition returns a truthy value, and return that value.
-
-    The wait fails as soon as all programs in the background have exited.
-    """
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        # The condition must see everything that they did.
-        outcomes = background.outcomes_if_all_exited()
-        if value := condition():
-            return value
-        assert not outcomes, "\n".join(
-            [f"all programs exited while the test was waiting for: {what}", *outcomes]
-        )
-        time.sleep(every)
-    raise AssertionError(f"timed out after {seconds:g} s waiting for: {what}")
 
 
 def alive(pid: int) -> bool:

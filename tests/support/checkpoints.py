@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import torch
 
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import (
@@ -30,7 +31,6 @@ from reknit.worker.state.checkpoints.committer import Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import Writer, flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
-from support.timeouts import TIMEOUT
 from support.worker.flat_state import copy_out, describe
 
 JOB = "job"

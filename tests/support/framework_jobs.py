@@ -7,15 +7,15 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.launcher_comparison import SCRIPTS, reknit_run
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
+from support.launcher_comparison import SCRIPTS
 
 RANKS = 3
 
@@ -61,10 +61,7 @@ def run_source(
     }
     env |= {"HF_HOME": str(sandbox.directory / "huggingface"), "HF_HUB_OFFLINE": "1"}
     env |= {"PYTHONWARNINGS": "ignore::FutureWarning"} | variables
-    command = Command(
-        sandbox, [*launcher, str(sandbox.script(f"{out}.py", source)), *args], env, subprocess.PIPE
-    )
-    sandbox.commands.append(command)
+    command = sandbox.spawn([*launcher, sandbox.script(f"{out}.py", source), *args], env=env)
     assert command.wait(3 * TIMEOUT) == code, command.shown
     return command
 

@@ -3,10 +3,12 @@ reknit's lines.
 
 The tests in `tests/e2e/gpu` use the fixture `gpu_jobs`::
 
-    @pytest.mark.gpu  # `gpu(4)` needs four GPUs instead of two. Add `emulated` if the test needs the emulator.
+    @pytest.mark.gpu  # `gpu(4)` needs four GPUs instead of two.
     def test_resume(gpu_jobs: GpuJobs) -> None:
         job = gpu_jobs.run("fsdp2 kill=15 every=4", flags="--max-restarts 1")
         assert results(job) == results(gpu_jobs.reference("fsdp2")), job.shown
+
+Add the mark `emulated` if the test needs the emulator.
 
 `gpu_loop.py` and `gpu_common.py` in `torchrun_scripts` describe the options. Further keyword
 arguments are environment variables.
@@ -27,8 +29,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from support.launcher_comparison import reknit_run, start, torchrun
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.job import Job, reknit_run, torchrun
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import start
 
 JOB = "gpu"
 LOOP = "gpu_loop"
@@ -66,14 +69,14 @@ def results(*jobs: Command | Reference, kind: str = "RESULT") -> dict[int, Any]:
     return {rank: values[-1] for rank, values in found.items()}
 
 
-class GpuJobs:
+class GpuJobs(Job):
     """Starts the job `JOB` in a sandbox.
 
     Its checkpoints are in the sandbox's directory `checkpoints`.
     """
 
     def __init__(self, sandbox: Sandbox, references: Path) -> None:
-        self.sandbox = sandbox
+        super().__init__(sandbox, JOB)
         sandbox.env |= GPU_VARIABLES
         sandbox.env["REKNIT_PRELOAD_MODULES"] = (
             WITH_TORCH["REKNIT_PRELOAD_MODULES"] + ",torch.distributed.fsdp"
@@ -151,14 +154,6 @@ class GpuJobs:
         logs = self.sandbox.directory.glob("check-*.log")
         return {log.stem.removeprefix("check-"): len(log.read_text().splitlines()) for log in logs}
 
-    def finish(self, *nodes: Command, code: int = 0) -> None:
-        """Wait until the nodes have exited with this code, and check that they have left no process
-        behind.
-        """
-        for node in nodes:
-            assert node.wait() == code, "\n".join(command.shown for command in nodes)
-        self.sandbox.assert_no_processes()
-
     def reference(
         self, options: str = "", *, ranks: int = 2, script: str = LOOP, **variables: str
     ) -> Reference:
@@ -174,8 +169,7 @@ class GpuJobs:
         with completed.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not completed.exists():
-                sandbox = Sandbox(Path(tempfile.mkdtemp(dir=self._references)))
-                try:
+                with Sandbox(Path(tempfile.mkdtemp(dir=self._references))) as sandbox:
                     job = start(
                         sandbox,
                         torchrun(ranks),
@@ -186,8 +180,7 @@ class GpuJobs:
                         **GPU_VARIABLES | variables,
                     )
                     assert job.wait() == 0, job.shown
-                finally:
-                    sandbox.clean()
+
                 sandbox.script("output", job.shown)
                 sandbox.directory.rename(completed)
         return Reference((completed / "output").read_text(), completed)

@@ -5,32 +5,16 @@ compared.
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.saved_files import saved_files
-from support.timeouts import TIMEOUT
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
-
-
-def torchrun(ranks: int, *flags: str) -> list[str]:
-    return [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        f"--nproc-per-node={ranks}",
-        *flags,
-    ]
-
-
-def reknit_run(ranks: int, *flags: str) -> list[str]:
-    return [*REKNIT, "run", "--standalone", f"--nproc-per-node={ranks}", *flags]
 
 
 def start(
@@ -42,10 +26,7 @@ def start(
         | {"OMP_NUM_THREADS": "1", "OUT": out, "HF_HOME": str(sandbox.directory / "huggingface")}
         | variables
     )
-    sandbox.commands.append(
-        Command(sandbox, [*launcher, str(SCRIPTS / f"{script}.py"), *args], env, subprocess.PIPE)
-    )
-    return sandbox.commands[-1]
+    return sandbox.spawn([*launcher, SCRIPTS / f"{script}.py", *args], env=env)
 
 
 def run(
@@ -96,13 +77,11 @@ def run_in_sequence(
         name: [str(source / f"{name.partition(':')[0]}.py"), dict(values)]
         for name, values in scripts.items()
     }
-    sandbox = Sandbox(directory)
-    try:
+    with Sandbox(directory) as sandbox:
         command = start(sandbox, launcher, "run_in_sequence", "out", json.dumps(plan))
         assert command.wait(TIMEOUT) == 0, command.shown
         sandbox.assert_no_processes()
-    finally:
-        sandbox.clean()
+
     return {name: Outcome(directory / name) for name in scripts}
 
 

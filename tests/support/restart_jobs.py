@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from support.launchers import Command, Sandbox, until_or_exit
-from support.timeouts import TIMEOUT
+from harness.job import Job
+from harness.sandbox import Command, Sandbox, until_or_exit
 
 SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
 JOB = "scripted"
@@ -21,16 +21,14 @@ def wait_for_worker_process(sandbox: Sandbox, job: str, worker: str) -> None:
     until_or_exit(sandbox.commands, lambda: sandbox.pids(title), f"the process of {worker}", 0.2)
 
 
-class RestartJob:
+class RestartJob(Job):
     """A job whose nodes all run on this machine."""
 
     def __init__(self, sandbox: Sandbox) -> None:
-        self.sandbox = sandbox
+        super().__init__(sandbox, JOB)
 
     def start_node(self, *flags: str, env: dict[str, str] | None = None) -> Command:
-        return self.sandbox.start(
-            "run", "--job", JOB, *flags, str(SCRIPT), env=self.sandbox.env | (env or {})
-        )
+        return self.launch(*flags, SCRIPT, variables=env)
 
     def ranks(self, restarts: int, size: int) -> list[dict[str, Any]]:
         """Wait until all ranks of an attempt have started, and return and delete what they
@@ -40,13 +38,8 @@ class RestartJob:
             self.sandbox.directory / f"started-{restarts}-{size}-{rank}.json"
             for rank in range(size)
         ]
-        try:
-            what = f"{size} ranks after {restarts} restarts"
-            until_or_exit(self.sandbox.commands, lambda: all(file.exists() for file in files), what)
-        except AssertionError as error:
-            raise AssertionError(
-                "\n".join([str(error), *(c.shown for c in self.sandbox.commands)])
-            ) from None
+        what = f"{size} ranks after {restarts} restarts"
+        self.wait_for(lambda: all(file.exists() for file in files), what, every=0.05)
         records = [json.loads(file.read_text()) for file in files]
         for file in files:
             file.unlink()
@@ -57,10 +50,8 @@ class RestartJob:
         draft.rename(draft.with_name(f"command-{rank}"))
 
     def status(self) -> dict[str, Any]:
-        return self.sandbox.json("status", "--job", JOB)
+        return self.json("status")
 
-    def finish(self, *nodes: Command) -> None:
+    def finish(self, *launchers: Command, code: int = 0) -> None:
         self.sandbox.open("finish")
-        for node in nodes:
-            assert node.wait(TIMEOUT) == 0, node.shown
-        self.sandbox.assert_no_processes()
+        super().finish(*launchers, code=code)

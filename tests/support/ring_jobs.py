@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
-from support.launchers import Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import Job
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT
 
 JOB = "j"
 
@@ -16,8 +16,8 @@ def start_ring(
     sandbox: Sandbox, workers: int, *args: str | Path, node: str = "n", **variables: str
 ) -> Command:
     """Start a node of the job. `args` are further flags, the script and its arguments."""
-    flags = ["--ring", "--job", JOB, "--node", node, "--nproc-per-node", str(workers)]
-    return sandbox.start("run", *flags, *map(str, args), env=sandbox.env | variables)
+    flags = ["--ring", "--nproc-per-node", str(workers)]
+    return Job(sandbox, JOB).launch(*flags, *args, node=node, variables=variables)
 
 
 def results(output: str) -> set[str]:
@@ -30,13 +30,9 @@ def results(output: str) -> set[str]:
 def run_alone(sandbox: Sandbox, *args: str | Path) -> set[str]:
     """Run a script without a launcher, and return its results."""
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
-    command = [sys.executable, *map(str, args)]
-    done = subprocess.run(
-        command, cwd=sandbox.directory, env=env, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert results(done.stdout), done.stdout
-    return results(done.stdout)
+    found = finish(sandbox.spawn([sys.executable, *args], env=env))
+    assert found, "the script printed no result"
+    return found
 
 
 def finish(node: Command, code: int = 0) -> set[str]:

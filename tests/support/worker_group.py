@@ -31,6 +31,7 @@ from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from typing import Any, Literal, Self
 
+from harness.waiting import TIMEOUT
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
@@ -43,7 +44,6 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from support.timeouts import TIMEOUT
 
 
 class Gate:

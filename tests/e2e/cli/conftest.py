@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 
 @pytest.fixture(scope="module")

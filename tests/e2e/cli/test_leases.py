@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import until
-from support.launchers import WITHOUT_TORCH, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.probes import events, poll
-from support.timeouts import TIMEOUT
 
 # Each attempt at a shard appends a line to that shard's file. The files "kill" and "raise" inject
 # faults into f4.

@@ -10,8 +10,8 @@ import struct
 import subprocess
 import termios
 
-from support.launchers import REKNIT, Sandbox
-from support.timeouts import TIMEOUT
+from harness.sandbox import REKNIT, Sandbox
+from harness.waiting import TIMEOUT
 
 ERASE_LINE = "\r\x1b[2K"
 RING_SCRIPT = """

@@ -11,8 +11,9 @@ import signal
 
 import pytest
 
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.ipv6 import has_ipv6
-from support.launchers import Command, Sandbox
 from support.runs.probes import (
     TRAINING,
     committed_steps,
@@ -21,7 +22,6 @@ from support.runs.probes import (
     poll,
     wait_for_steps,
 )
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

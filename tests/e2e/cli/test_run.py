@@ -15,10 +15,9 @@ import termios
 import psutil
 import pytest
 
-from support.agents import until
-from support.launchers import REKNIT, WITHOUT_TORCH, Sandbox
+from harness.sandbox import REKNIT, WITHOUT_TORCH, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.probes import GATED, GATED_RING, events, poll, wait_for_scripts
-from support.timeouts import TIMEOUT
 
 IGNORES_SIGNALS = f"""
 import signal, subprocess

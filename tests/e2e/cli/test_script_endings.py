@@ -15,10 +15,9 @@ import sys
 
 import pytest
 
-from support.agents import until
-from support.launchers import Command, Sandbox
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.probes import events, latest_checkpoint_step, members, poll
-from support.timeouts import TIMEOUT
 
 SETUP = """
 import hashlib, os, pathlib, signal, sys, time

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from support.launchers import WITHOUT_TORCH, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Sandbox
 
 SCRIPT = """
 import json, os, pathlib

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from support.launchers import WITHOUT_TORCH, Command, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.runs.probes import GATED, events, poll, wait_for_scripts
-from support.timeouts import TIMEOUT
 
 SERVICES = {f"reknit-{name}" for name in ("membership", "shards", "checkpoint", "monitor")}
 

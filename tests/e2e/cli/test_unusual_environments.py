@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.launchers import WITHOUT_TORCH, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Sandbox
 
 UNUSUAL_NAME = "ho me' \"$x ü\\ {a} #c \udccf\udcf0"
 """Spaces, quotes, non-ASCII letters, and bytes that are not valid UTF-8."""

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.deploy.embedded_broker import Broker
-from support.agents import until
-from support.launchers import WITHOUT_TORCH, Sandbox
 from support.runs.probes import GATED, events, poll, wait_for_scripts
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

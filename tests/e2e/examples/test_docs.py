@@ -16,10 +16,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from support.agents import until
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.documentation import CodeBlock, code_blocks, program
-from support.launchers import Command, Sandbox
-from support.timeouts import TIMEOUT
 
 QUICKSTART = program("docs/quickstart.md", "train.py")
 SUBSCRIBER = program("docs/how-to/alerts.md", "watch_alerts.py")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -14,7 +14,8 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job, send_signal
+from harness.processes import send_signal
+from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job
 
 LONG_OUTAGE_STEPS = 40
 """These steps take at least 8 s, which exceeds the timeouts of the failure detector."""
@@ -163,7 +164,7 @@ def test_worker_that_freezes_during_an_outage_is_evicted_afterwards(job: MultiHo
 
 
 def test_ledger_is_complete_after_the_outages(job: MultiHostJob) -> None:
-    assert job.query("ledger", "verify")["ok"]
+    assert job.json("ledger", "verify")["ok"]
 
 
 def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: MultiHostJob) -> None:
@@ -177,12 +178,10 @@ def test_job_recovers_from_a_worker_failure_after_the_event_log_is_lost(job: Mul
     )
     with job.recovers(restarted={"d-0"}):
         job.wait_for_recovery(send_signal(signal.SIGKILL, pids["d-0"]), job.workers - {"d-0"})
-    status = job.query("status")
+    status = job.json("status")
     assert status["state"] == "running"
     assert status["progress"]["committed"] > 0
-    assert not job.query("ledger", "verify", code=1)["ok"], (
-        "the ledger must report the lost records"
-    )
+    assert not job.json("ledger", "verify", code=1)["ok"], "the ledger must report the lost records"
 
 
 def test_worker_that_waits_for_admission_joins_after_the_event_log_is_lost(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 SCRIPT = """
 import time

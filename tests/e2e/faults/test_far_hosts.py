@@ -20,19 +20,15 @@ from pathlib import Path
 
 import pytest
 
+from harness.hosts import Host, Hosts
+from harness.sandbox import Command, Sandbox
+from harness.step_log import StepLog
+from harness.waiting import until
 from reknit.deploy.control_plane import SERVICES
 from reknit.deploy.embedded_broker import binary
-from support.agents import until
 from support.clusters import CONFIG
-from support.launchers import Command, Sandbox
-from support.runs.hosts import Host, Hosts
 from support.runs.multi_host_job import network
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 from support.runs.wall_clock import WallClock
 

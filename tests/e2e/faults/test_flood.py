@@ -9,18 +9,13 @@ from typing import Any
 
 import nats
 
+from harness.processes import send_signal
+from harness.sandbox import Sandbox
+from harness.step_log import StepLog
+from harness.waiting import TIMEOUT, until
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.multi_host_job import send_signal
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
-from support.timeouts import TIMEOUT
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 
 SUBJECTS = ("reknit.t.heartbeat.n-0", "live.reknit.t.world.changed")
 MESSAGES_PER_SUBJECT = 50_000

@@ -15,7 +15,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.runs.multi_host_job import MultiHostJob, multi_host_job, send_signal
+from harness.processes import send_signal
+from support.runs.multi_host_job import MultiHostJob, multi_host_job
 from support.runs.timings import record
 
 SEND_GARBAGE = """
@@ -174,4 +175,4 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:
     job.assert_bitwise_identical()
-    assert job.query("ledger", "verify")["ok"]
+    assert job.json("ledger", "verify")["ok"]

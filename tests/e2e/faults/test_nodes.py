@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job, send_signal
+from harness.processes import send_signal
+from harness.waiting import TIMEOUT
+from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job
 from support.runs.timings import record
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +95,7 @@ def test_one_of_two_nodes_continues_when_the_path_between_them_is_cut(job: Multi
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:
     job.assert_bitwise_identical()
-    assert job.query("ledger", "verify")["ok"]
+    assert job.json("ledger", "verify")["ok"]
 
 
 def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(

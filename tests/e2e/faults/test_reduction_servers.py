@@ -11,11 +11,10 @@ from collections.abc import Callable
 
 import pytest
 
-from support.agents import until
-from support.job_events import JobEvents
-from support.launchers import WITH_TORCH, Command, Sandbox
+from harness.events import job_events
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.ring_jobs import JOB, finish, start_ring
-from support.timeouts import TIMEOUT
 
 STEPS = 200
 
@@ -80,7 +79,7 @@ class Job:
     def __init__(self, sandbox: Sandbox, node: Command) -> None:
         self._sandbox, self._node, self._step = sandbox, node, 0
         self._wait_at_gate()
-        self.events = JobEvents(sandbox, JOB, follow=True)
+        self.events = job_events(sandbox, JOB, follow=True)
 
     def _wait_at_gate(self) -> None:
         reached = self._sandbox.directory / f"reached-{self._step}"

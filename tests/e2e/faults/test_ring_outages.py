@@ -13,15 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import is_final_checkpoint, list_manifests
 from reknit.checkpoint.run_record import RunRecords
 from reknit.worker.state.schedule import OUTAGE_TIMEOUT
-from support.agents import until
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
-from support.launchers import Command, Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 from support.runs.probes import events
-from support.timeouts import TIMEOUT
 
 SCRIPT = Path(__file__).parents[2] / "support/scripts/disturbed_ring.py"
 GATE = "AT THE GATE"

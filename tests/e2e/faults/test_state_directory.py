@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import until
+from harness.sandbox import WITH_TORCH, Command, Sandbox, kill_control_plane, until_or_exit
+from harness.waiting import until
 from support.faulty_file_system import mount_or_skip
-from support.launchers import WITH_TORCH, Command, Sandbox, kill_control_plane, until_or_exit
 
 _PREAMBLE = """
 import os, sys, threading, time

@@ -8,8 +8,9 @@ import collections
 
 import torch
 
-from support.launcher_comparison import reknit_run, run, torchrun
-from support.launchers import WITH_TORCH, Command, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import run
 
 SCRIPT = "accelerate_features"
 PRELOADED = {"REKNIT_PRELOAD_MODULES": f"{WITH_TORCH['REKNIT_PRELOAD_MODULES']},accelerate"}

@@ -10,11 +10,11 @@ import sys
 
 import pytest
 
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT
 from reknit.launcher.accelerate_config import default_file
 from support.clusters import free_ports
 from support.framework_jobs import require
-from support.launchers import Sandbox
-from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import json, os, pathlib, sys

@@ -8,10 +8,11 @@ import re
 
 import pytest
 
+from harness.job import reknit_run
+from harness.sandbox import Sandbox
 from support.documentation import recipe
 from support.framework_jobs import require, run_source
-from support.launcher_comparison import SCRIPTS, reknit_run
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS
 
 PAGE = "docs/how-to/change-a-run.md"
 HEADINGS = {

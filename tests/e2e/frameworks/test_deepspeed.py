@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from support.framework_jobs import (
     RANKS,
     preloading,
@@ -13,8 +15,7 @@ from support.framework_jobs import (
     run_with_failures,
     without_reknit,
 )
-from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS
 
 
 def test_engines_resume_bitwise_identically_and_reject_a_resize(sandbox: Sandbox) -> None:

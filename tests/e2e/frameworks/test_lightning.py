@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
-from support.launcher_comparison import SCRIPTS, reknit_run, run_in_sequence, start, torchrun
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import SCRIPTS, run_in_sequence, start
 
 SCRIPT = "lightning_attached"
 BATCH_SIZE, BATCHES, WORKERS = 4, 13, 2

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from support.framework_jobs import preloading, require, run_source, without_reknit
-from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS
 
 SOURCE = (SCRIPTS / "lightning_cli.py").read_text()  # An epoch has eight steps.
 

@@ -9,8 +9,8 @@ import json
 import pytest
 
 import reknit
+from harness.sandbox import Sandbox
 from support.framework_jobs import require
-from support.launchers import Sandbox
 
 COMMON = """
 import json, pathlib

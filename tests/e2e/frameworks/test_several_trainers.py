@@ -4,8 +4,9 @@ does nothing.
 
 from __future__ import annotations
 
-from support.launcher_comparison import reknit_run, result_line, run, torchrun
-from support.launchers import WITH_TORCH, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import result_line, run
 
 PRELOADED = {
     "REKNIT_PRELOAD_MODULES": (

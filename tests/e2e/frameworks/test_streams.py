@@ -6,9 +6,10 @@ import json
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from support.framework_jobs import preloading, require, run_source
-from support.launcher_comparison import reknit_run, result_line, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import result_line
 
 _LITDATA = """
 import os, signal

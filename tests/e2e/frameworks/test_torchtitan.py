@@ -6,6 +6,8 @@ import json
 import random
 from pathlib import Path
 
+from harness.job import torchrun
+from harness.sandbox import Sandbox
 from support.documentation import recipe
 from support.framework_jobs import (
     RANKS,
@@ -15,8 +17,7 @@ from support.framework_jobs import (
     run_source,
     run_with_failures,
 )
-from support.launcher_comparison import SCRIPTS, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS
 
 CONFIGURATION = """
 [model]

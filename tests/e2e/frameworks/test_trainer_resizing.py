@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from support.framework_jobs import preloading, run_source, without_reknit
-from support.launcher_comparison import SCRIPTS, reknit_run, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS
 
 
 def records(out: Path) -> dict[str, set[int]]:

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
+from harness.job import reknit_run, torchrun
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.clusters import free_ports
-from support.launcher_comparison import SCRIPTS, reknit_run, run, start, torchrun
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import SCRIPTS, run, start
 from support.restart_jobs import wait_for_worker_process
-from support.timeouts import TIMEOUT
 
 SCRIPT = "trainer_features"  # An epoch has six steps of twelve samples.
 MODULES = "datasets,peft,transformers.trainer,transformers.models.bert.modeling_bert,transformers.models.gpt2.modeling_gpt2"

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from reknit._utils.errors import UsageError
 from reknit.worker.state.batch_plan import BatchPlan
 from support.framework_jobs import preloading, require, run_source, without_reknit
-from support.launcher_comparison import SCRIPTS, reknit_run, run, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import SCRIPTS, run
 
 
 @pytest.mark.skipif(

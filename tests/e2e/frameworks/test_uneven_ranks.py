@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from harness.job import reknit_run
+from harness.sandbox import Sandbox
 from support.framework_jobs import preloading, require
-from support.launcher_comparison import reknit_run, run
-from support.launchers import Sandbox
+from support.launcher_comparison import run
 
 
 def test_all_ranks_generate_again_and_a_different_teacher_is_reported(sandbox: Sandbox) -> None:

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from harness.sandbox import Sandbox
 from support.gpu_jobs import GpuJobs
-from support.launchers import Sandbox
 
 
 @pytest.fixture

@@ -10,11 +10,12 @@ import sys
 import pytest
 import torch
 
+from harness.events import job_events
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Command, until_or_exit
 from support.framework_jobs import preloading, require, run_source, without_reknit
 from support.gpu_jobs import JOB, GpuJobs, reports, results
-from support.job_events import JobEvents
-from support.launcher_comparison import SCRIPTS, reknit_run, start, torchrun
-from support.launchers import Command, until_or_exit
+from support.launcher_comparison import SCRIPTS, start
 from support.restart_jobs import READY
 
 STOP_ON_MISMATCH = "--on-resume-mismatch=stop"
@@ -129,7 +130,7 @@ def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
     options = "kill=15 every=2 gpu=0.2 slow_until=selected"
     job = gpu_jobs.start(options, flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
     until_or_exit([job], lambda: reports("START", job), "the start of the ranks")
-    events = JobEvents(gpu_jobs.sandbox, JOB, follow=True)
+    events = job_events(gpu_jobs.sandbox, JOB, follow=True)
     until_or_exit(
         [job],
         lambda: any(one["shares"] for one in events.of("reduction.selected")),

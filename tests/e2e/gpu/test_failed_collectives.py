@@ -8,8 +8,8 @@ import re
 
 import pytest
 
+from harness.sandbox import Command
 from support.gpu_jobs import GpuJobs, results
-from support.launchers import Command
 
 pytestmark = [pytest.mark.gpu, pytest.mark.emulated]
 SLOW_ABORT = "3000"  # The ranks have enough time for a snapshot before the watchdog ends them.

@@ -12,10 +12,10 @@ import sys
 import pytest
 import torch
 
+from harness.sandbox import Sandbox
 from support.generated_scripts.cases import CUDA_INTERRUPTIONS, Case, generate
 from support.generated_scripts.comparison import assert_resumes_exactly, run_references
 from support.launcher_comparison import Outcome
-from support.launchers import Sandbox
 
 # One worker of pytest-xdist runs all scripts, because they share the jobs of their references.
 pytestmark = [pytest.mark.gpu, pytest.mark.xdist_group("generated")]

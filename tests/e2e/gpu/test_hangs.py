@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from harness.sandbox import Command
 from support.gpu_jobs import JOB, GpuJobs, results
-from support.launchers import Command
 
 pytestmark = pytest.mark.gpu
 

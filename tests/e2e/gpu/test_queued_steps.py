@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
+from harness.sandbox import Command, until_or_exit
 from support.gpu_jobs import GpuJobs, Reference, reports
-from support.launchers import Command, until_or_exit
 
 pytestmark = pytest.mark.gpu
 

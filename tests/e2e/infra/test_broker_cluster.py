@@ -14,20 +14,14 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
+from harness.processes import send_signal
+from harness.sandbox import Command, Sandbox
+from harness.step_log import Step, StepLog
+from harness.waiting import TIMEOUT, until
 from reknit.deploy.control_plane import SERVICES
-from support.agents import until
 from support.clusters import Cluster
-from support.launchers import Command, Sandbox
-from support.runs.multi_host_job import send_signal
-from support.runs.step_notes import (
-    SCRIPT,
-    Step,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
-from support.timeouts import TIMEOUT
 
 
 @dataclasses.dataclass

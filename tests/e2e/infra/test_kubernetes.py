@@ -13,17 +13,13 @@ from typing import Any
 import pytest
 import yaml
 
+from harness.sandbox import Sandbox
+from harness.step_log import StepLog
+from harness.waiting import until
 from reknit.events import JobSubmitted
 from reknit.services.monitor.providers import kubernetes as provider
 from reknit.services.monitor.providers.provider import ProviderRequest
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.kubernetes import JOBS, SPACE, Kubernetes, cluster, is_ready
 
 INFRA = Path(__file__).parents[3] / "infra"

@@ -19,10 +19,9 @@ import httpx
 import pytest
 import yaml
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.tiny import TINY
-from support.timeouts import TIMEOUT
 
 INFRA = Path(__file__).parents[3] / "infra"
 DASHBOARD = json.loads((INFRA / "grafana" / "dashboard.json").read_text())

@@ -19,21 +19,17 @@ from pathlib import Path
 import psutil
 import pytest
 
-from support.agents import until
-from support.launchers import Command, Sandbox
-from support.runs.hosts import Hosts, NoHosts
+from harness.hosts import Hosts, NoHosts
+from harness.sandbox import Command, Sandbox
+from harness.step_log import StepLog
+from harness.waiting import until
 from support.runs.state_steps import (
     STATE_SCRIPT,
     assert_resumed_exactly,
     repeated_steps,
     wait_for_restart,
 )
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")

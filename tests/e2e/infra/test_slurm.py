@@ -17,14 +17,10 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
+from harness.step_log import StepLog
+from harness.waiting import until
 from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, wait_for_restart
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
 

@@ -14,15 +14,14 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.home import Home
 from reknit.events import Alert
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status, sort_by_severity
-from support.agents import until
-from support.launchers import Sandbox
-from support.timeouts import TIMEOUT
 
 STUCK_AFTER = 12
 SAVE_EVERY = 8

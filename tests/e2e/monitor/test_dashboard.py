@@ -8,8 +8,8 @@ import os
 import re
 import signal
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import until
 from support.servers.browser import (
     OVERFLOWING,
     By,

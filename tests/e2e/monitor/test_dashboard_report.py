@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 import signal
 
-from support.agents import until
-from support.launchers import WITH_TORCH, Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.restart_jobs import RestartJob
 from support.servers.browser import (
     OVERFLOWING,
@@ -21,7 +21,6 @@ from support.servers.browser import (
     size,
     webdriver,
 )
-from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import os

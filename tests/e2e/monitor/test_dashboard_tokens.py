@@ -11,10 +11,9 @@ from urllib.parse import urljoin
 
 import httpx
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from support.servers.browser import By, Keys, Page, chromium, needs_chromium
-from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import os, signal, sys

@@ -13,9 +13,8 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from support.agents import until
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 
 SCRIPT = """
 import itertools, os, sys, time

@@ -15,10 +15,9 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
-from support.launchers import WITH_TORCH, Command, Sandbox
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.restart_jobs import RestartJob
-from support.timeouts import TIMEOUT
 
 SCRIPT = Path(__file__).parents[2] / "support" / "scripts" / "timestamped_steps.py"
 JOB = "reported"

@@ -9,10 +9,10 @@ import os
 
 import pytest
 
+from harness.sandbox import Sandbox
 from support.generated_scripts.cases import Case, generate
 from support.generated_scripts.comparison import assert_resumes_exactly, run_references
 from support.launcher_comparison import Outcome
-from support.launchers import Sandbox
 
 CASES = generate(int(os.environ.get("SCRIPT_SEED", "0")))
 SAMPLE = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from support.launchers import WITHOUT_TORCH, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Sandbox
 from support.promises import workload
 from support.promises.ring_job import Json
 

@@ -13,8 +13,9 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from support.launchers import kill_control_plane
-from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, kill, members, ring_job
+from harness.processes import kill
+from harness.sandbox import kill_control_plane
+from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, members, ring_job
 
 WORKERS = {"a": 2, "b": 1}
 
@@ -33,7 +34,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
         # The first launcher submits the job, and its --nproc-per-node determines the maximum number
         # of workers.
         start_node(job, "a")
-        job.wait(lambda: job.sandbox.pids("reknit.worker.agent"), "the first agent")
+        job.wait_for(lambda: job.sandbox.pids("reknit.worker.agent"), "the first agent")
         start_node(job, "b")
         job.follow_events()
         yield job
@@ -63,7 +64,7 @@ def test_training_continues_when_a_service_is_down(
         os.kill(pid, signal.SIGSTOP)
     job.wait_for_steps(workers)
     kill(*instances)
-    job.wait(
+    job.wait_for(
         lambda: set(job.sandbox.pids(f"reknit.services.{service}")) - instances,
         f"a new {service} service",
     )
@@ -84,9 +85,9 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
 ) -> None:
     victim, *survivors = job.wait_for_ring(3)
     since = job.mark()
-    job.stop_following()
+    job.event_log.stop_following()
     kill_control_plane(job.sandbox)
-    job.wait(lambda: not job.sandbox.pids("nats-server"), "the broker to exit")
+    job.wait_for(lambda: not job.sandbox.pids("nats-server"), "the broker to exit")
 
     step = job.kill_during_step(victim)
     job.wait_for_steps(survivors)
@@ -95,7 +96,7 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
         manifests = (job.sandbox.directory / "checkpoints" / JOB).glob("step-*/manifest.json")
         return [int(manifest.parent.name.split("-")[1]) for manifest in manifests]
 
-    job.wait(lambda: max(saved_steps(), default=0) > step, "a checkpoint without the broker")
+    job.wait_for(lambda: max(saved_steps(), default=0) > step, "a checkpoint without the broker")
 
     job.sandbox.call("up")
     job.follow_events()

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import WITH_TORCH, Command, Sandbox
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.promises import workload
 from support.promises.ring_job import Json
-from support.timeouts import TIMEOUT
 
 DDP_SCRIPT = str(Path(workload.__file__).with_name("ddp_script.py"))
 STATE_SCRIPT = str(Path(workload.__file__).with_name("state_script.py"))

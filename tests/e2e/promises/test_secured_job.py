@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from support.promises.ring_job import JOB, RingJob, ring_job
 from support.promises.workload import STEPS_PER_EPOCH
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(scope="module")

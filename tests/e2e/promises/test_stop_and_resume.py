@@ -14,7 +14,8 @@ import pytest
 from safetensors.torch import load_file
 
 import reknit
-from support.promises.ring_job import Json, Mark, RingJob, Worker, kill, ring_job
+from harness.processes import kill
+from support.promises.ring_job import Json, Mark, RingJob, Worker, ring_job
 from support.promises.workload import digest
 
 
@@ -49,7 +50,7 @@ def stop(job: RingJob) -> Json:
     ensure_running(job)
     job.call("stop")
     assert job.wait_for_exit(job.launchers["n"]) == 128 + signal.SIGTERM
-    job.stop_following()
+    job.event_log.stop_following()
     return job.json("checkpoints", "ls", "--verify")[0]
 
 
@@ -129,10 +130,10 @@ def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(jo
 def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = ensure_running(job)
-    job.stop_following()
+    job.event_log.stop_following()
     kill(job.launchers["n"].pid)
     job.launchers["n"].wait()
-    job.wait(lambda: not job.sandbox.processes(), "all processes to end with the launcher")
+    job.wait_for(lambda: not job.sandbox.processes(), "all processes to end with the launcher")
     since = job.mark()
     ensure_running(job)
     assert_resumed_from(job, checkpoint, since, workers)
@@ -185,7 +186,7 @@ def test_job_fails_when_the_script_keeps_raising_at_the_same_step(job: RingJob) 
     step = max(record["step"] for record in job.steps()) + 3
     with job.fault("raise-at-step", step):
         assert job.wait_for_exit(job.launchers["n"]) == 1
-    job.read_events()
+    job.event_log.read()
     failures = job.events("worker.failed", since)
     assert len(failures) > 2
     assert {(event["error_type"], event["step"]) for event in failures} == {

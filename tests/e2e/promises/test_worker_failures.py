@@ -23,6 +23,8 @@ from urllib.parse import urljoin
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from harness.processes import kill
+from harness.waiting import TIMEOUT
 from support.promises.ring_job import (
     CHECKPOINT_FAILED_ALERT,
     JOB,
@@ -32,12 +34,10 @@ from support.promises.ring_job import (
     Mark,
     RingJob,
     Worker,
-    kill,
     members,
     ring_job,
 )
 from support.servers.collector import Collector, collector
-from support.timeouts import TIMEOUT
 
 
 class Webhook(ThreadingHTTPServer):
@@ -152,7 +152,7 @@ def test_alert_reaches_the_webhook(job: RingJob, killed: Kill, webhook: Webhook)
         "subject": killed.victim.name,
         "state": "raised",
     }
-    job.wait(
+    job.wait_for(
         lambda: any(expected.items() <= body.items() for body in webhook.bodies),
         f"a post with {expected}",
     )
@@ -169,7 +169,7 @@ def test_spans_of_a_recovery_reach_the_otlp_collector(
             if span.trace in traces and span.name == "ring.first_commit"
         }
 
-    job.wait(
+    job.wait_for(
         lambda: processes_that_recovered() >= {each.name for each in killed.survivors},
         "the survivors' spans",
     )
@@ -184,7 +184,7 @@ def test_report_shows_a_recovery_as_json(job: RingJob) -> None:
             for one in job.json("report")["incidents"]
         )
 
-    job.wait(shows_recovery, "the report of the failure")
+    job.wait_for(shows_recovery, "the report of the failure")
 
 
 def test_status_shows_progress_and_workers_as_json(job: RingJob) -> None:
@@ -255,7 +255,7 @@ def test_members_do_not_wait_for_a_joining_worker_that_is_killed(job: RingJob) -
     since = job.mark()
     with job.fault("pause-sync", victim.name):
         kill(victim.pid)
-        joining = job.wait(
+        joining = job.wait_for(
             lambda: job.records("paused", since), "the replacement to sync its state"
         )[0]["pid"]
         job.wait_for_event("worker.registered", since, pid=joining)
@@ -308,7 +308,7 @@ def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) ->
 
     # The fault of an earlier test can interrupt a checkpoint, and the monitor does not raise an
     # active alert again.
-    job.wait(alert_is_inactive, "an earlier alert to clear")
+    job.wait_for(alert_is_inactive, "an earlier alert to clear")
 
     def fill_until_a_checkpoint_fails() -> list[Json]:
         # Retention can free space after the first fill.
@@ -317,7 +317,7 @@ def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) ->
                 filler.write(bytes(1 << 20))
         return job.events("checkpoint.failed", since)
 
-    failure = job.wait(fill_until_a_checkpoint_fails, "a failed checkpoint")[0]
+    failure = job.wait_for(fill_until_a_checkpoint_fails, "a failed checkpoint")[0]
     assert os.strerror(errno.ENOSPC) in failure["reason"]
     job.wait_for_event("monitor.alert", since, alert=CHECKPOINT_FAILED_ALERT, state="raised")
     job.assert_nothing_lost(since, workers)

@@ -13,19 +13,11 @@ from contextlib import suppress
 
 import pytest
 
-from support.agents import until
-from support.launcher_comparison import (
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
-from support.launchers import REKNIT, WITH_TORCH, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 from support.saved_files import saved_files
-from support.timeouts import TIMEOUT
 
 SEQUENCE = [
     "ema",

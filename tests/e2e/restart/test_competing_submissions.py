@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.launchers import Command, Sandbox
+from harness.sandbox import Command, Sandbox
 
 SCRIPT = """
 import os, signal, time

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import Sandbox
 from reknit._utils import memfd
 from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
-from support.launcher_comparison import reknit_run, result_line, run, start, torchrun
-from support.launchers import Sandbox
+from support.launcher_comparison import result_line, run, start
 from support.restart_jobs import READY
 
 GPUS = torch.cuda.device_count()

@@ -8,19 +8,20 @@ import time
 import msgspec
 import pytest
 
+from harness.sandbox import WITH_TORCH, Sandbox
+from harness.step_log import StepLog
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobExpired
 from reknit.job.run import expiry
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import joined
-from support.launchers import WITH_TORCH, Sandbox
 from support.runs.state_steps import (
     STATE_SCRIPT,
     assert_resumed_exactly,
     repeated_steps,
     wait_for_restart,
 )
-from support.runs.step_notes import StepLog, wait_until_training_together
+from support.runs.step_notes import wait_until_training_together
 
 
 async def expire(sandbox: Sandbox) -> None:

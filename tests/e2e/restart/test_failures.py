@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import signal
 
-from support.agents import until
-from support.job_events import JobEvents
-from support.launchers import Sandbox
+from harness.events import job_events
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, READY, RestartJob
-from support.timeouts import TIMEOUT
 
 
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
@@ -128,4 +127,4 @@ sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
         "ran-1-0",
         "ran-1-1",
     ]
-    assert [failure["rank"] for failure in JobEvents(sandbox, JOB).of("worker.failed")] == [1]
+    assert [failure["rank"] for failure in job_events(sandbox, JOB).of("worker.failed")] == [1]

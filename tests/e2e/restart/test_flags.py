@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.launchers import REKNIT, WITHOUT_TORCH, Command, Sandbox
+from harness.sandbox import REKNIT, WITHOUT_TORCH, Command, Sandbox
 
 REPORT = """
 import json, os, sys

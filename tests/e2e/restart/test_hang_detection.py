@@ -6,10 +6,9 @@ from __future__ import annotations
 
 import pytest
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, SCRIPT, RestartJob
-from support.timeouts import TIMEOUT
 
 WARNING = "hang detection in restart mode is disabled"
 DAMAGE = {

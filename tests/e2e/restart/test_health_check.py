@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from support.job_events import JobEvents
-from support.launcher_comparison import result_line, run, start, torchrun
-from support.launchers import REKNIT, Command, Sandbox
+from harness.events import job_events
+from harness.job import torchrun
+from harness.sandbox import REKNIT, Command, Sandbox
+from support.launcher_comparison import result_line, run, start
 from support.restart_jobs import wait_for_worker_process
 
 CHECK = "echo >> checks-{node}; if test -e broken-{node}; then echo GPU 5 is lost; exit 3; fi"
@@ -25,7 +26,7 @@ def test_spare_replaces_unhealthy_node_with_the_weights_of_torchrun(sandbox: San
     expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
     nodes = [node("a")]
     wait_for_worker_process(sandbox, "checked", "a-0")
-    events = JobEvents(sandbox, "checked", follow=True)
+    events = job_events(sandbox, "checked", follow=True)
     nodes.append(node("b"))
     first = events.wait_for("world.changed", status="running")
     nodes.append(node("c"))
@@ -71,7 +72,7 @@ def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_n
     expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
     nodes = [node("a")]
     wait_for_worker_process(sandbox, "checked", "a-0")
-    events = JobEvents(sandbox, "checked", follow=True)
+    events = job_events(sandbox, "checked", follow=True)
     nodes.append(node("b", NAN_AT="10", NAN_MARKER="broken-b"))
     assert events.wait_for("job.numerical_fault", outcome="recurred")["fault"]["step"] == 11
     events.wait_for("node.unhealthy", node="b")

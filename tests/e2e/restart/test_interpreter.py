@@ -8,7 +8,7 @@ import zipapp
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 PROBE = """
 import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time

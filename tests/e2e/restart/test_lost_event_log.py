@@ -6,14 +6,15 @@ import shutil
 
 import pytest
 
-from support.launchers import WITH_TORCH, Sandbox, kill_control_plane
+from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
+from harness.step_log import StepLog
 from support.runs.state_steps import (
     STATE_SCRIPT,
     assert_resumed_exactly,
     repeated_steps,
     wait_for_restart,
 )
-from support.runs.step_notes import StepLog, wait_until_training_together
+from support.runs.step_notes import wait_until_training_together
 
 
 @pytest.mark.slow

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from support.job_events import JobEvents
-from support.launchers import WITHOUT_TORCH, Sandbox
+from harness.events import job_events
+from harness.sandbox import WITHOUT_TORCH, Sandbox
 
 
 @pytest.mark.parametrize("call", ["reknit.join()", "list(reknit.lease('x', [1]))"])
@@ -15,7 +15,7 @@ def test_ring_api_fails_without_restart_when_ring_flag_is_missing(
     sandbox.script("train.py", f"import reknit\n{call}")
     run = sandbox.call("run", "--job", "j", "train.py", "--lr", "1", code=1)
     assert "reknit run --ring [FLAGS] train.py --lr 1" in run.shown
-    (failure,) = JobEvents(sandbox, "j").of("worker.failed")
+    (failure,) = job_events(sandbox, "j").of("worker.failed")
     assert failure["fatal"]
 
 
@@ -35,5 +35,5 @@ def test_ring_flag_fails_when_script_does_not_join(sandbox: Sandbox) -> None:
     run = sandbox.call(
         "run", "--job", "j", "--ring", "train.py", code=1, env=sandbox.env | WITHOUT_TORCH
     )
-    assert JobEvents(sandbox, "j").of("worker.failed", error_type="UsageError")
+    assert job_events(sandbox, "j").of("worker.failed", error_type="UsageError")
     assert "--ring" in run.shown

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import signal
 
-from support.job_events import JobEvents
-from support.launchers import Command, Sandbox
+from harness.events import job_events
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.restart_jobs import JOB, READY, RestartJob, wait_for_worker_process
-from support.timeouts import TIMEOUT
 
 
 def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: Sandbox) -> None:
@@ -20,7 +20,7 @@ def test_fixed_size_job_waits_for_replacement_node_and_spare_preloads(sandbox: S
 
     first = start("a")
     wait_for_worker_process(sandbox, JOB, "a-0")
-    events = JobEvents(sandbox, JOB, follow=True)
+    events = job_events(sandbox, JOB, follow=True)
     events.wait_for("node.ready", node="a")
     second = start("b")
     assert [rank["environment"]["NODE"] for rank in job.ranks(0, 2)] == ["a", "b"]

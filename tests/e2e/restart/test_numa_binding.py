@@ -13,8 +13,8 @@ import pytest
 import torch
 from torch.numa import binding
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import until
 from support.restart_jobs import READY
 
 # Only the GPUs are simulated. torch reads the real topology of the machine.

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
+from harness.hosts import Host, Hosts, NoHosts
+from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.waiting import until
 from reknit.config.home import Home
 from reknit.config.torchrun_flags import Rendezvous
 from reknit.deploy.rendezvous import locate
-from support.agents import until
-from support.launchers import WITHOUT_TORCH, Command, Sandbox
-from support.runs.hosts import Host, Hosts, NoHosts
 
 DDP = """
 import os, torch, torch.distributed as dist

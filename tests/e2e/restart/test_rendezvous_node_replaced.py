@@ -18,10 +18,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.hosts import Host, Hosts, NoHosts
+from harness.sandbox import Command, Sandbox
+from harness.waiting import until
 from reknit.checkpoint.manifest import list_manifests
-from support.agents import until
-from support.launchers import Command, Sandbox
-from support.runs.hosts import Host, Hosts, NoHosts
 
 STEPS, LOST_AT, SNAPSHOT_EVERY = 60, 30, 5
 SCRIPT = f"""

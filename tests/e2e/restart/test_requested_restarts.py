@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 from support.restart_jobs import READY
 
 WITHOUT_STATE = """

@@ -13,11 +13,10 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
-from support.launcher_comparison import torchrun
-from support.launchers import Command, Sandbox
+from harness.job import torchrun
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.restart_jobs import READY
-from support.timeouts import TIMEOUT
 
 PACKAGE = """
 import os, random, sys, threading, time

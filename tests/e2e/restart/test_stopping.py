@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import until
-from support.job_events import JobEvents
-from support.launchers import Sandbox
+from harness.events import job_events
+from harness.sandbox import Sandbox
+from harness.waiting import until
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
 
@@ -103,7 +103,7 @@ def test_node_stays_and_waits_when_a_killed_rank_and_a_child_are_slow_to_exit(
     until(lambda: all(file.exists() for file in files), "both ranks")
     (failing, child), (other, _) = (map(int, file.read_text().split()) for file in files)
     thaw_child, thaw_rank = freeze(child), freeze(other)
-    events = JobEvents(sandbox, "slow", follow=True)
+    events = job_events(sandbox, "slow", follow=True)
     os.kill(failing, signal.SIGKILL)
     job.until("did not exit in time")
     time.sleep(8)  # This is the time that the driver takes.

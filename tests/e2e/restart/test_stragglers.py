@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.timeouts import TIMEOUT
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 
 SCRIPT = """
 import os, time

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 SCRIPT = Path(__file__).parents[2] / "support" / "torchrun_scripts" / "tensorflow_mirrored.py"
 PYTHON = os.environ.get("TENSORFLOW_PYTHON", "")

@@ -6,11 +6,10 @@ from __future__ import annotations
 
 import psutil
 
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE
-from support.agents import until
-from support.launchers import Sandbox
 from support.restart_jobs import JOB, RestartJob
-from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import os, time, torch, torch.distributed as dist, reknit

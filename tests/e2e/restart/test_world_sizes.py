@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import signal
 
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.local_cache import list_checkpoints
-from support.launchers import Command, Sandbox
-from support.timeouts import TIMEOUT
 
 JOB = "sizes"
 

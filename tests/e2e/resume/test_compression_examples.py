@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill, torchrun
-from support.launchers import Sandbox
+from harness.job import torchrun
+from harness.sandbox import Sandbox
+from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill
 from support.saved_files import saved_files
 
 pytestmark = pytest.mark.slow

@@ -8,9 +8,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from support.launcher_comparison import reknit_run, run, start, torchrun
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
+from support.launcher_comparison import run, start
 
 SCRIPT = "constant_batch"
 

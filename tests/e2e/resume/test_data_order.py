@@ -6,8 +6,9 @@ import re
 
 import pytest
 
-from support.launcher_comparison import reknit_run, result_line, run, torchrun
-from support.launchers import WITH_TORCH, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import result_line, run
 
 
 def test_fabric_loaders_resume_in_later_epochs(sandbox: Sandbox) -> None:

@@ -9,17 +9,10 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from support.agents import until
-from support.launcher_comparison import (
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import result_line, run, run_in_sequence, start
 
 LAUNCHER = reknit_run(
     2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}", "--unresponsive-timeout=3"

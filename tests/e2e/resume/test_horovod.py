@@ -9,16 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.launcher_comparison import (
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    run_with_kill,
-    torchrun,
-)
-from support.launchers import WITH_TORCH, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, run_with_kill
 
 
 @pytest.fixture(scope="module")

@@ -15,19 +15,12 @@ import pytest
 import torch
 
 import reknit
-from support.agents import until
-from support.job_events import JobEvents
-from support.launcher_comparison import (
-    SCRIPTS,
-    Outcome,
-    result_line,
-    run,
-    run_in_sequence,
-    torchrun,
-)
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.events import job_events
+from harness.job import torchrun
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import SCRIPTS, Outcome, result_line, run, run_in_sequence
 from support.restart_jobs import wait_for_worker_process
-from support.timeouts import TIMEOUT
 
 JOB = "state"
 FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
@@ -190,7 +183,7 @@ def test_fsdp_resumes_from_other_node_when_node_is_lost(
 
     first = node("a")
     wait_for_worker_process(sandbox, JOB, "a-0")
-    JobEvents(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
+    job_events(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
     second = node("b")
     until((sandbox.directory / "pause-11").exists, "step 11", TIMEOUT)
     second.signal(signal.SIGKILL)

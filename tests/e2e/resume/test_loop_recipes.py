@@ -4,16 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Sandbox
 from support.documentation import recipe
-from support.launcher_comparison import (
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    torchrun,
-)
-from support.launchers import WITH_TORCH, Sandbox
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence
 
 ENDLESS = """
 def endless():

@@ -7,8 +7,9 @@ from __future__ import annotations
 import re
 import shlex
 
-from support.launcher_comparison import reknit_run, result_line, run, torchrun
-from support.launchers import WITH_TORCH, Sandbox
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import result_line, run
 
 
 def test_printed_command_undoes_the_spike_of_an_earlier_run(sandbox: Sandbox) -> None:

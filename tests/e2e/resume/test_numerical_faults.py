@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from harness.events import job_events
+from harness.sandbox import Command, Sandbox
 from reknit.checkpoint.manifest import list_manifests
 from support.framework_jobs import preloading
 from support.gpu_jobs import JOB, GpuJobs, results
-from support.job_events import JobEvents
-from support.launchers import Command, Sandbox
 
 LOOP = "numerical_loop"
 
@@ -38,7 +38,7 @@ def run(
 def faults(jobs: GpuJobs, *fields: str) -> dict[str, list[tuple[Any, ...]]]:
     """Return some fields of the reported faults, by outcome."""
     found: dict[str, list[tuple[Any, ...]]] = {}
-    for event in JobEvents(jobs.sandbox, JOB).of("job.numerical_fault"):
+    for event in job_events(jobs.sandbox, JOB).of("job.numerical_fault"):
         found.setdefault(event["outcome"], []).append(
             tuple(event["fault"].get(field) for field in fields)
         )

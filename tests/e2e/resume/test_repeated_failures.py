@@ -4,9 +4,10 @@ reported.
 
 from __future__ import annotations
 
-from support.job_events import JobEvents
-from support.launcher_comparison import reknit_run, result_line, run
-from support.launchers import WITH_TORCH, Command, Sandbox
+from harness.events import job_events
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import result_line, run
 
 JOB = "repeated"
 
@@ -30,7 +31,7 @@ def test_job_completes_when_it_makes_progress_between_two_aborts(sandbox: Sandbo
 
 def test_job_fails_when_it_aborts_twice_at_the_same_step(sandbox: Sandbox) -> None:
     run_loop(sandbox, "if step == 20: os.abort()", code=1)
-    aborts = JobEvents(sandbox, JOB).of("worker.exited", signal="SIGABRT")
+    aborts = job_events(sandbox, JOB).of("worker.exited", signal="SIGABRT")
     assert [exit_["last_step"] for exit_ in aborts][-2:] == [20, 20]
 
 

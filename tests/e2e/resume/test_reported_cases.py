@@ -7,17 +7,10 @@ import signal
 
 import pytest
 
-from support.launcher_comparison import (
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,9 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from support.launcher_comparison import reknit_run, run
-from support.launchers import WITH_TORCH, Sandbox
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import run
 
 JOB = "--job=resharding"
 # The ranks are forked from a process that has imported all of this, so that dozens of them start on

@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
+from harness.events import job_events
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from support.framework_jobs import run_source
-from support.job_events import JobEvents
-from support.launcher_comparison import reknit_run
-from support.launchers import WITH_TORCH, Command, Sandbox
 
 _SETUP = """
 import os, signal, time
@@ -109,7 +109,7 @@ def test_node_joins_between_epochs_and_lost_node_is_awaited(sandbox: Sandbox, ep
 
     first = start("a")
     first.until("training in epoch 0")
-    events = JobEvents(sandbox, "stream", follow=True)
+    events = job_events(sandbox, "stream", follow=True)
     second = start("b")
     first.until("the job keeps world size 1")
     sandbox.open("end-0")

@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from support.launcher_comparison import SCRIPTS, reknit_run, result_line, run, start
-from support.launchers import WITH_TORCH, Command, Sandbox, until_or_exit
+from harness.job import reknit_run
+from harness.sandbox import WITH_TORCH, Command, Sandbox, until_or_exit
+from support.launcher_comparison import SCRIPTS, result_line, run, start
 
 
 def run_script(sandbox: Sandbox, *flags: str, code: int = 0, **variables: str) -> Command:

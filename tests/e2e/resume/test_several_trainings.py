@@ -8,9 +8,10 @@ import shutil
 
 import pytest
 
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from reknit.checkpoint.manifest import list_manifests
-from support.launcher_comparison import reknit_run, result_line, run, run_in_sequence, torchrun
-from support.launchers import WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import result_line, run, run_in_sequence
 
 
 @pytest.fixture(scope="module")

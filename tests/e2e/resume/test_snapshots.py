@@ -11,22 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.events import job_events
+from harness.job import reknit_run, torchrun
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import list_manifests
 from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA
-from support.agents import until
-from support.job_events import JobEvents
-from support.launcher_comparison import (
-    Outcome,
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 
 JOB = "snapshots"
 
@@ -98,7 +90,7 @@ def test_resume_uses_the_latest_intact_state(
 def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torchrun: dict) -> None:
     first = start_paused(sandbox, [*REKNIT, "run", f"--job={JOB}", "--nnodes=2", "--node=a"])
     until(lambda: sandbox.pids(f"reknit worker {JOB}/a-0"), "the first node", TIMEOUT, 0.2)
-    JobEvents(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
+    job_events(sandbox, JOB, follow=True).wait_for("node.ready", node="a")
     second = start_paused(sandbox, [*REKNIT, "run", f"--job={JOB}", "--nnodes=2", "--node=b"])
     pid = paused_ranks(sandbox)[1]
     # The replica of step 52 is certainly complete, and that of step 56 may be.

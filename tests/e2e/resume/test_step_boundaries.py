@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 import sys
 
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
 from support.launcher_comparison import result_line, run, start
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
 
 SCRIPT = "state_accumulation"
 RUN = [*REKNIT, "run", "--job", "steps"]

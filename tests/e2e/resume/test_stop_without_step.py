@@ -12,19 +12,12 @@ from collections.abc import Iterable
 import psutil
 import pytest
 
+from harness.events import job_events
+from harness.job import reknit_run, torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import list_manifests
-from support.agents import until
-from support.job_events import JobEvents
-from support.launcher_comparison import (
-    reknit_run,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-    torchrun,
-)
-from support.launchers import WITH_TORCH, Command, Sandbox
-from support.timeouts import TIMEOUT
+from support.launcher_comparison import result_line, run, run_in_sequence, start
 
 JOB = "stopped"
 SCRIPT = "state_long_step"
@@ -128,7 +121,7 @@ def test_replica_is_saved_while_the_job_waits_for_a_lost_node(
 ) -> None:
     first, second = start_in_long_step(sandbox, "ab")
     send(processes_of(second), signal.SIGKILL)
-    JobEvents(sandbox, JOB, follow=True).wait_for("worker.failed")
+    job_events(sandbox, JOB, follow=True).wait_for("worker.failed")
     first.process.terminate()
     wait_for_exit(first)
     assert SAVED in first.shown

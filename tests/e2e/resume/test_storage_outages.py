@@ -11,12 +11,12 @@ import pytest
 import torch
 
 import reknit
+from harness.events import job_events
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox, until_or_exit
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.manifest import list_manifests
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
-from support.job_events import JobEvents
 from support.launcher_comparison import start
-from support.launchers import REKNIT, WITH_TORCH, Command, Sandbox, until_or_exit
 
 JOB = "outage"
 TWO_RANKS = ("--standalone", "--nproc-per-node=2")
@@ -174,7 +174,7 @@ def test_run_does_not_start_again_when_its_directory_appears_empty(
 ) -> None:
     job = launch(sandbox, storage, "--standalone", "--max-restarts=1", PER_EPOCH="1", GATES="6")
     job.until("rank 0 waits before step 6.")
-    JobEvents(sandbox, JOB, follow=True).wait_for("checkpoint.committed")
+    job_events(sandbox, JOB, follow=True).wait_for("checkpoint.committed")
     (storage.backing / JOB).rename(storage.backing / "elsewhere")
     agent = agent_of(job)
     os.kill(agent, signal.SIGKILL)
@@ -187,7 +187,7 @@ def test_failed_replication_raises_an_alert_until_it_succeeds(
 ) -> None:
     first = launch(sandbox, storage, "--nnodes=2", "--node=a", GATES="7 9 14")
     until_or_exit([first], lambda: sandbox.pids(f"reknit worker {JOB}/a-0"), "the first node")
-    events = JobEvents(sandbox, JOB, follow=True)
+    events = job_events(sandbox, JOB, follow=True)
     second = launch(sandbox, storage, "--nnodes=2", "--node=b")
     first.until("rank 0 waits before step 7.")
     agent = agent_of(second)

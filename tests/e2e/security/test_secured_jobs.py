@@ -16,22 +16,17 @@ import psutil
 import pytest
 from selenium.webdriver.common.by import By
 
+from harness.events import job_events
+from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
+from harness.step_log import StepLog
+from harness.waiting import TIMEOUT, until
 from reknit.network.links import peer_authentication
 from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import transfer
-from support.agents import until
-from support.job_events import JobEvents
 from support.keys import permission_violations
-from support.launchers import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
-from support.runs.step_notes import (
-    SCRIPT,
-    StepLog,
-    assert_matches_baseline,
-    wait_until_training_together,
-)
+from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
-from support.timeouts import TIMEOUT
 
 MARK_MAIN_PROCESS = (
     '        if ring.is_main_process:\n            (directory / f"main-{ring.id}").touch()\n'
@@ -193,7 +188,7 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
         for one in psutil.Process(agent).net_connections("tcp")
         if one.status == psutil.CONN_LISTEN
     ]
-    [joined] = JobEvents(sandbox, "t").of("node.joined", node="a")
+    [joined] = job_events(sandbox, "t").of("node.joined", node="a")
     # The liveness port closes each connection without reading from it.
     addresses = [
         address for address in addresses if f"{address.ip}:{address.port}" != joined["liveness"]

@@ -19,6 +19,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from harness.sandbox import Command, Sandbox
+from harness.step_log import StepLog
+from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
@@ -29,12 +32,9 @@ from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
-from support.agents import until
 from support.buses import joined
 from support.keys import JOB, Keys, Tap, permission_violations
-from support.launchers import Command, Sandbox
-from support.runs.step_notes import SCRIPT, StepLog, wait_until_training_together
-from support.timeouts import TIMEOUT
+from support.runs.step_notes import SCRIPT, wait_until_training_together
 
 DASHBOARD_PATHS = ("/runs", "/charts", "/change", "/metrics")
 

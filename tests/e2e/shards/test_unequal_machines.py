@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.step_notes import SCRIPT, StepLog, assert_matches_baseline
-from support.timeouts import TIMEOUT
+from harness.sandbox import Sandbox
+from harness.step_log import StepLog
+from harness.waiting import TIMEOUT, until
+from support.runs.step_notes import SCRIPT, assert_matches_baseline
 
 
 def test_slow_worker_gets_fewer_slots_and_the_next_run_starts_with_that_assignment(

@@ -10,11 +10,10 @@ from itertools import groupby
 
 import pytest
 
-from support.agents import until
-from support.launchers import WITHOUT_TORCH, Command, Sandbox
+from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.probes import GATED_RING, members
 from support.servers.collector import Collector, Span, collector, moved
-from support.timeouts import TIMEOUT
 
 SCRIPT = """
 import time

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from support.job_events import JobEvents
-from support.launchers import Sandbox
+from harness.events import job_events
+from harness.sandbox import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 # The argument selects the evaluation in which n-1 hangs. The other workers start to evaluate once
@@ -66,7 +66,7 @@ def test_worker_is_evicted_when_it_hangs_in_evaluation(
         sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "middle"
     )
     assert finish(node) == baseline
-    assert JobEvents(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), (
+    assert job_events(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), (
         node.shown
     )
     sandbox.assert_no_processes()

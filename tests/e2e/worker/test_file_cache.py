@@ -6,12 +6,11 @@ from pathlib import Path
 
 import torch
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.jobs import Job
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
+from support.runs.local_job import LocalJob
 from support.runs.step_notes import SCRIPT, STEPS_PER_EPOCH
 from support.servers.file_source import Source
-from support.timeouts import TIMEOUT
 
 DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
 REMOTE = '''
@@ -41,11 +40,11 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
     source = Source(folder)
     try:
         assert DATA in SCRIPT
-        job = Job(sandbox, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
+        job = LocalJob(sandbox, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
         job.up()
         for name in "abc":
             env = {"SOURCE": source.url, "REKNIT_DATA_DIR": str(tmp_path / f"disk-{name}")}
-            job.node(name, "--ring", "--nnodes", "2:3", "--last-call", "60", env=env)
+            job.start_node(name, "--ring", "--nnodes", "2:3", "--last-call", "60", env=env)
         job.wait_until_training({"a-0", "b-0", "c-0"})
         job.go()
         until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_PER_EPOCH, "two epochs", TIMEOUT)

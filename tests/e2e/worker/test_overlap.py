@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from support.job_events import JobEvents
-from support.launchers import Sandbox
+from harness.events import job_events
+from harness.sandbox import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 SCRIPT = """
@@ -54,7 +54,7 @@ def test_overlap_matches_plain_run_when_worker_dies_in_backward_and_script_chang
     script = sandbox.script("train.py", SCRIPT)
     node = start_ring(sandbox, 3, "--overlap", script)
     assert finish(node) == run_alone(sandbox, script)
-    assert JobEvents(sandbox, JOB).of("worker.exited", worker="n-1", code=-9)
+    assert job_events(sandbox, JOB).of("worker.exited", worker="n-1", code=-9)
     # Only a worker that had copied the gradient during backward can notice the change.
     assert "model.12.weight" in node.shown
     assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]

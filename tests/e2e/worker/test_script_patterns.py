@@ -5,8 +5,8 @@ The reference is the same script without a launcher.
 
 from __future__ import annotations
 
-from support.job_events import JobEvents
-from support.launchers import Sandbox
+from harness.events import job_events
+from harness.sandbox import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 PREAMBLE = """
@@ -132,7 +132,7 @@ def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(
     assert len(list((sandbox.directory / "runs").iterdir())) == 2, (
         "each run should have one directory"
     )
-    events = JobEvents(sandbox, JOB)
+    events = job_events(sandbox, JOB)
     assert events.of("worker.caught_up", worker="n-2")
     for kind in ("worker.failed", "worker.diverged", "world.refused", "job.inexact"):
         assert not events.of(kind)

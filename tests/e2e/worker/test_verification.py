@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from support.agents import until
-from support.job_events import JobEvents
-from support.launchers import Command, Sandbox
+from harness.events import EventLog, job_events
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT, until
 from support.ring_jobs import JOB, finish, run_alone, start_ring
-from support.timeouts import TIMEOUT
 
 # The steps are slow until the file `gate` exists. FAULTS maps workers to what is wrong with them.
 SCRIPT = """
@@ -73,14 +72,14 @@ def _script(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SCRIPT)
 
 
-def follow_training(sandbox: Sandbox, node: Command) -> JobEvents:
+def follow_training(sandbox: Sandbox, node: Command) -> EventLog:
     until(
         lambda: (sandbox.directory / "training").exists() or node.process.poll() is not None,
         "the first step",
         TIMEOUT,
     )
     assert node.process.poll() is None, node.shown
-    return JobEvents(sandbox, JOB, follow=True)
+    return job_events(sandbox, JOB, follow=True)
 
 
 def test_workers_with_different_data_or_arithmetic_are_evicted(
@@ -90,7 +89,7 @@ def test_workers_with_different_data_or_arithmetic_are_evicted(
     sandbox.open("gate")
     faults = '{"n-1": "swapped", "n-2": "arithmetic", "n-3": "reordered"}'
     assert finish(start_ring(sandbox, 5, "train.py", FAULTS=faults)) == baseline
-    events = JobEvents(sandbox, JOB)
+    events = job_events(sandbox, JOB)
     assert sorted(event["worker"] for event in events.of("world.refused")) == ["n-1", "n-2", "n-3"]
     assert "7, 400" in events.of("world.refused", worker="n-1")[0]["reason"]
     assert {(event["worker"], event["what"]) for event in events.of("worker.diverged")} == {
@@ -105,7 +104,7 @@ def test_unseeded_generator_is_reported_and_no_worker_is_evicted(sandbox: Sandbo
     inexact = sandbox.json("status", "--job", JOB)["inexact"]
     assert inexact.keys() == {""}, "a worker was blamed"
     assert "its own random generator" in inexact[""]
-    assert not JobEvents(sandbox, JOB).of("world.refused")
+    assert not job_events(sandbox, JOB).of("world.refused")
 
 
 def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(

@@ -13,8 +13,8 @@ import threading
 from multiprocessing import Pipe
 from pathlib import Path
 
+from harness.waiting import TIMEOUT
 from reknit._compat import stdlib_internals
-from support.timeouts import TIMEOUT
 
 # Nearly every allocation of the sampler starts a collection, which releases the GIL as a tensor's
 # finalizer does.

@@ -19,11 +19,11 @@ from torch.distributed.fsdp._common_utils import FSDP_PREFIX
 from torch.utils.data import DataLoader, get_worker_info
 
 import reknit
+from harness.sandbox import Sandbox
 from reknit._compat import torch_features, torch_internals
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_files import weight_files
-from support.launchers import Sandbox
 
 
 def doctor_findings(sandbox: Sandbox) -> list[dict[str, str]]:

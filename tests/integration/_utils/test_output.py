@@ -11,8 +11,8 @@ import textwrap
 import numpy as np
 import pytest
 
+from harness.waiting import until
 from reknit._utils import output
-from support.agents import until
 
 
 def run(source: str, **more: object) -> subprocess.CompletedProcess[str]:

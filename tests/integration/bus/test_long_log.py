@@ -205,7 +205,7 @@ async def test_abridged_log_grows_only_by_a_few_events_per_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: ev.Mode, events_per_failure: int
 ) -> None:
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "bench")
-    long_run = importlib.import_module("harness.scale.long_run")
+    long_run = importlib.import_module("benchlib.scale.long_run")
     counts = []
     for failures in (2, 3):
         broker = long_run.UnsyncedBroker(tmp_path / str(failures))

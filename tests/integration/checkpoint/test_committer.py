@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.atomic_file import DurableFile
 from reknit.checkpoint.manifest import list_manifests
 from reknit.checkpoint.policy import find_deletable
@@ -20,7 +21,6 @@ from reknit.worker.state.checkpoints.pending import Stage
 from reknit.worker.state.checkpoints.writer import Uploads
 from support.checkpoints import JOB, RUN, Saver, save, snapshot
 from support.ring.rings import wait_until
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture

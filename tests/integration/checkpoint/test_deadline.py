@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.deadline import call_with_retries, list_within
 from reknit.checkpoint.latest import read_latest
 from reknit.checkpoint.manifest import MANIFEST, list_manifests, read_manifest
 from support.checkpoints import JOB, RUN, save
-from support.timeouts import TIMEOUT
 
 
 def make_unreadable(file: Path) -> None:

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from support.launchers import Command, Sandbox
+from harness.sandbox import Command, Sandbox
 
 SCRIPT = "print('script-started')\n"
 

@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import until
 
 
 @pytest.mark.slow

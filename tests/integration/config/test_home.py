@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import until
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, NodeRun, ProcessId, read_secret, secret_check
-from support.agents import until
 
 HOLD = """
 import sys

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit.deploy.process_supervisor import (
     Backoff,
     BrokerFailureCounter,
@@ -17,7 +18,7 @@ from reknit.deploy.process_supervisor import (
     ProcessSupervisor,
     Program,
 )
-from support.agents import alive, until
+from support.agents import alive
 
 FAST = Backoff(initial=0.01, maximum=0.05, healthy=1.0, max_failures=3)
 

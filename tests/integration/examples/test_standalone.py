@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 ROOT = Path(__file__).parents[3]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
 from reknit._utils.output import Screen
 from reknit.checkpoint.run_record import RunRecords
@@ -25,7 +26,6 @@ from reknit.launcher.run_spec import LaunchSpec, build_launch_spec
 from reknit.launcher.submission import has_live_launcher
 from reknit.launcher.user_script import Script
 from support.buses import joined, until
-from support.timeouts import TIMEOUT
 
 
 def command(directory: Path, *, ring: bool = False) -> tuple[LaunchSpec, JobDirectory]:

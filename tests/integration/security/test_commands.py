@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import jinja2
 
+from harness.job import torchrun
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from support.gpu_jobs import GPU_VARIABLES
-from support.launcher_comparison import Outcome, run_in_sequence, torchrun
-from support.launchers import WITH_TORCH, Command, Sandbox
+from support.launcher_comparison import Outcome, run_in_sequence
 from support.saved_files import saved_files
 
 from . import cases

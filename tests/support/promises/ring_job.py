@@ -1,6 +1,6 @@
 """A real ring mode job that the tests of one module share.
 
-The job runs ``ring_script.py`` and takes steps only while a test waits in `RingJob.wait`. It
+The job runs ``ring_script.py`` and takes steps only while a test waits in `RingJob.wait_for`. It
 therefore cannot finish or run ahead before a fault is injected, however slow the machine is.
 """
 
@@ -8,21 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import os
-import signal
-import time
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-import psutil
-
-from support import background
-from support.launchers import Command, Sandbox
+from harness.job import Job
+from harness.processes import kill
+from harness.sandbox import Command, Sandbox
+from harness.step_log import JsonLines
+from harness.waiting import TIMEOUT, WaitFailed
 from support.promises.plain_loop import PlainLoop
 from support.promises.workload import ENDLESS
-from support.timeouts import TIMEOUT
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -48,7 +45,7 @@ class Worker:
 class Mark:
     """A point in the history of a job."""
 
-    events: frozenset[tuple[str, int]] = frozenset()  # The latest event in the event log.
+    events: int = 0  # The number of events that have been received.
     records: int = 0  # The number of records that the script has written.
 
 
@@ -63,82 +60,40 @@ def members(world: Json) -> list[Worker]:
     return sorted(workers, key=lambda worker: worker.name)
 
 
-def kill(*pids: int) -> None:
-    """Kill processes at once: none of them runs after the first one has died."""
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
-
-
-class RingJob:
-    """Starts the nodes of a job, injects faults, and reads the job's events and the script's
-    records.
-    """
+class RingJob(Job):
+    """A job of ``ring_script.py``, with that script's faults and records."""
 
     def __init__(self, sandbox: Sandbox) -> None:
-        self.sandbox = sandbox
-        self.launchers: dict[str, Command] = {}
+        super().__init__(sandbox, JOB)
         self.reference = PlainLoop()
         self._gate = sandbox.script("gate", "")
         for name in ("faults", "records"):
             (sandbox.directory / name).mkdir()
         self._records: list[Json] = []
-        self._offsets: dict[Path, int] = {}
-        # The sample ledger has its own sequence numbers.
-        self._events: dict[tuple[str, int], Json] = {}
-        self._follower: Command | None = None
+        self._record_files = JsonLines(sandbox.directory / "records", "*")
         self._timed_out = False
 
     def start_node(self, node: str, *flags: str, epochs: int = ENDLESS, **options: Any) -> Command:
         """Start a launcher. The options are those of `Sandbox.start`."""
         # A worker that a test pauses must not be evicted as stuck.
-        arguments = (
-            "--job",
-            JOB,
-            "--node",
-            node,
-            "--stuck-after",
-            "600",
-            *flags,
-            str(SCRIPT),
-            str(epochs),
-        )
-        self.launchers[node] = self.sandbox.start("run", *arguments, **options)
-        return self.launchers[node]
+        return self.launch("--stuck-after=600", *flags, SCRIPT, str(epochs), node=node, **options)
 
     def follow_events(self) -> None:
         """Wait until the job trains, and then follow its event log."""
-        self.stop_following()
+        self.event_log.stop_following()
         since = self.mark()
-        self.wait(lambda: self.steps(since), "the first step")
-        self._follower = self.sandbox.start("events", "--job", JOB, "--follow", "--json")
-
-    def stop_following(self) -> None:
-        if self._follower is not None:
-            self._follower.process.kill()
-            self._follower.wait()
-            self._follower = None
-
-    def read_events(self) -> None:
-        """Read the whole event log of a job that has ended."""
-        self.stop_following()
-        self._events = {
-            (row["event"]["kind"], row["seq"]): row["event"] for row in self.json("events")
-        }
+        self.wait_for(lambda: self.steps(since), "the first step")
+        self.event_log.follow()
 
     # Observations
 
     def mark(self) -> Mark:
         self._refresh()
-        return Mark(frozenset(self._events), len(self._records))
+        return Mark(self.event_log.count(), len(self._records))
 
     def events(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
         """Return the events of one kind whose fields have the given values."""
-        later = (event for key, event in self._events.items() if key not in since.events)
-        return [
-            event for event in later if event["kind"] == kind and fields.items() <= event.items()
-        ]
+        return [row["event"] for row in self.event_log.rows(kind, since.events, **fields)]
 
     def records(self, kind: str, since: Mark = START, **fields: Any) -> list[Json]:
         """Return the script's records of one kind whose fields have the given values."""
@@ -149,47 +104,38 @@ class RingJob:
         return self.records("step", since, **fields)
 
     def _refresh(self) -> None:
-        for file in (self.sandbox.directory / "records").iterdir():
-            with file.open("rb") as stream:
-                stream.seek(self._offsets.get(file, 0))
-                complete, newline, _ = stream.read().rpartition(b"\n")
-            self._offsets[file] = self._offsets.get(file, 0) + len(complete + newline)
-            self._records += map(json.loads, complete.splitlines())
-        while self._follower is not None and self._follower.out:
-            row = json.loads(self._follower.out.pop(0))
-            self._events[row["event"]["kind"], row["seq"]] = row["event"]
+        self._records += self._record_files.read_new()
 
     # Progress
 
-    def wait(self, condition: Callable[[], T | None], what: str) -> T:
-        """Let the job take steps, one at a time, until the condition returns a true value.
-
-        Return that value.
-        """
+    def wait_for(
+        self,
+        condition: Callable[[], T | None],
+        what: str,
+        seconds: float = TIMEOUT,
+        every: float = 0.12,
+    ) -> T:
+        """Let the job take steps, one at a time, until the condition holds. Return its value."""
         assert not self._timed_out, "an earlier test of this job timed out"
-        deadline = time.monotonic() + TIMEOUT
-        while time.monotonic() < deadline:
-            outcomes = background.outcomes_if_all_exited()
+
+        def check_or_allow_step() -> T | None:
             self._refresh()
             if value := condition():
                 return value
-            assert not outcomes, "\n".join(
-                [f"all programs exited while the test was waiting for: {what}", *outcomes]
-            )
             completed = max((record["step"] + 1 for record in self.steps()), default=0)
             os.truncate(self._gate, max(completed + 1, self._gate.stat().st_size))
-            time.sleep(0.12)
-        self._timed_out = True
-        output = [line for launcher in self.launchers.values() for line in launcher.err[-40:]]
-        raise AssertionError("\n".join([f"timed out waiting for {what}", *output]))
+            return None
 
-    def wait_for_event(self, kind: str, since: Mark, **fields: Any) -> Json:
-        return self.wait(lambda: self.events(kind, since, **fields), f"{kind} with {fields}")[0]
+        try:
+            return super().wait_for(check_or_allow_step, what, seconds, every)
+        except WaitFailed:
+            self._timed_out = not self.has_ended()
+            raise
 
     def wait_for_steps(self, workers: Collection[Worker]) -> None:
         """Wait until each of the workers has completed three more steps."""
         since = self.mark()
-        self.wait(
+        self.wait_for(
             lambda: all(len(self.steps(since, pid=each.pid)) >= 3 for each in workers),
             f"steps of {workers}",
         )
@@ -210,24 +156,9 @@ class RingJob:
             workers = members(worlds[-1])
             return workers if all(pids.count(worker.pid) >= 3 for worker in workers) else None
 
-        return self.wait(training_members, f"a ring of {size} workers")
-
-    def wait_for_exit(self, command: Command) -> int:
-        self.wait(lambda: command.process.poll() is not None, f"the exit of {command.process.args}")
-        return command.wait()
+        return self.wait_for(training_members, f"a ring of {size} workers")
 
     # Actions
-
-    def call(self, *args: str, code: int = 0) -> Command:
-        """Run a reknit command on this job, which keeps training meanwhile."""
-        command = self.sandbox.start(*args, "--job", JOB)
-        assert self.wait_for_exit(command) == code, command.shown
-        return command
-
-    def json(self, *args: str, code: int = 0) -> Any:
-        """Return the output of a command that inspects this job."""
-        command = self.sandbox.call(*args, "--job", JOB, "--json", code=code, within=TIMEOUT)
-        return json.loads("\n".join(command.out))
 
     @contextlib.contextmanager
     def fault(self, name: str, target: str | int) -> Iterator[None]:
@@ -246,7 +177,7 @@ class RingJob:
         """
         since = self.mark()
         with self.fault("pause", worker.name):
-            yield self.wait(
+            yield self.wait_for(
                 lambda: self.records("paused", since, pid=worker.pid), f"{worker} to pause"
             )[0]["step"]
 
@@ -255,15 +186,6 @@ class RingJob:
         with self.paused(victims[0]) as step:
             kill(*(victim.pid for victim in victims))
         return step
-
-    def kill_node(self, node: str) -> None:
-        """Kill a launcher and all its descendants."""
-        launcher = self.launchers[node]
-        kill(
-            launcher.pid,
-            *(child.pid for child in psutil.Process(launcher.pid).children(recursive=True)),
-        )
-        launcher.wait()
 
     # Assertions
 
@@ -299,18 +221,10 @@ class RingJob:
         assert self.events("checkpoint.restored", since) == []
         self.assert_bitwise_identical(since, corrupted=corrupted)
 
-    def assert_ledger_verifies(self) -> None:
-        proof = self.json("ledger", "verify")
-        assert proof["ok"], proof
-        assert proof["steps"] > 0
-
 
 @contextlib.contextmanager
 def ring_job(directory: Path) -> Iterator[RingJob]:
     """Yield a job that has no nodes yet, and kill all its processes afterwards."""
-    sandbox = Sandbox(directory)
-    sandbox.env["OMP_NUM_THREADS"] = "1"
-    try:
+    with Sandbox(directory) as sandbox:
+        sandbox.env["OMP_NUM_THREADS"] = "1"
         yield RingJob(sandbox)
-    finally:
-        sandbox.clean()

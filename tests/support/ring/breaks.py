@@ -23,11 +23,11 @@ from collections.abc import Callable, Collection, Sequence
 from types import TracebackType
 from typing import Any, Self
 
+from harness.waiting import TIMEOUT
 from reknit.job.sampling.micro_batch_assignment import covers
 from reknit.network.links import connect_neighbors, shared_memory
 from support.ring.rings import FakeWorker, Rings
 from support.ring.wires import Break, Message, Wired, Wires
-from support.timeouts import TIMEOUT
 
 SLOTS, TOTAL = 8, 5
 REBUILD_DELAY = 0.01

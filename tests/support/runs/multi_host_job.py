@@ -1,6 +1,6 @@
 """A ring mode job with one worker per host and the control plane on a separate host.
 
-Each host is a network namespace (see `hosts.py`). Each worker logs a digest of its state after
+Each host is a network namespace (see `harness.hosts`). Each worker logs a digest of its state after
 every step (see `step_notes.py`), so a wrong bit shows in the step that caused it, even if the run
 never finishes.
 """
@@ -8,27 +8,21 @@ never finishes.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
 
-import psutil
 import pytest
 
+from harness.events import Event
+from harness.hosts import Host, Hosts, NoHosts
+from harness.job import CONTROL_PLANE, Job
+from harness.sandbox import Sandbox
+from harness.step_log import Step, StepLog
 from reknit.security import authority
-from support.agents import until
-from support.launchers import Command, Sandbox
-from support.runs.hosts import Host, Hosts, NoHosts
-from support.runs.step_notes import SCRIPT, Step, StepLog, assert_matches_baseline
-from support.timeouts import TIMEOUT
+from support.runs.step_notes import SCRIPT, assert_matches_baseline
 
-T = TypeVar("T")
-Event = dict[str, Any]
-
-CONTROL_PLANE = "plane"
 JOB = "t"
 MICRO_BATCH_SECONDS = 0.1
 """The script sleeps this long per micro-batch, so that faults hit in mid-step and the job needs
@@ -52,24 +46,11 @@ def multi_host_job(directory: Path, nodes: str, *flags: str) -> Iterator[MultiHo
     """Yield a job that has not started yet, with one node per letter of ``nodes``, and kill it
     afterwards.
     """
-    with network() as hosts:
-        sandbox = Sandbox(directory)
-        try:
-            yield MultiHostJob(sandbox, hosts, nodes, flags)
-        finally:
-            sandbox.clean()
+    with network() as hosts, Sandbox(directory) as sandbox:
+        yield MultiHostJob(sandbox, hosts, nodes, flags)
 
 
-def send_signal(number: int, *pids: int) -> float:
-    """Signal several processes, children before their parents, and return the time just before."""
-    now = time.time()
-    for pid in sorted(pids, reverse=True):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
-    return now
-
-
-class MultiHostJob:
+class MultiHostJob(Job):
     """Starts the job's processes, and observes its steps and events.
 
     All times are those of `time.time`.
@@ -78,19 +59,18 @@ class MultiHostJob:
     def __init__(
         self, sandbox: Sandbox, hosts: Hosts, nodes: Collection[str], flags: tuple[str, ...]
     ) -> None:
-        self.sandbox, self.hosts = sandbox, hosts
+        super().__init__(sandbox, JOB)
+        self.variables["OMP_NUM_THREADS"] = "1"
+        self.hosts = hosts
         self.nodes = list(nodes)
         self.workers = {f"{node}-0" for node in nodes}
-        self.launchers: dict[str, Command] = {}
         self._flags = flags
-        self._follower: Command | None = None
-        self._events: list[Event] = []
         self._step_log = StepLog(sandbox.directory / "steps")
         (sandbox.directory / "steps").mkdir()
         sandbox.script("train.py", SCRIPT)
         sandbox.script("secret", "test secret").chmod(0o600)
         for name in (CONTROL_PLANE, *nodes):
-            hosts.add(name)
+            self.host_of[name] = hosts.add(name)
             self.home(name).mkdir(parents=True)
 
     # Processes
@@ -99,8 +79,8 @@ class MultiHostJob:
         """Return the host of a node or worker."""
         return self.hosts.hosts[name.partition("-")[0]]
 
-    def home(self, host: str) -> Path:
-        return self.sandbox.home / host
+    def home(self, node: str) -> Path:
+        return self.sandbox.home / node
 
     def start(self) -> None:
         """Start the control plane and all nodes, without waiting for the first step."""
@@ -110,77 +90,38 @@ class MultiHostJob:
 
     def start_control_plane(self) -> None:
         """Start the broker and the services. After a restart, the broker uses its previous port."""
-        ready = self.home(CONTROL_PLANE) / "up" / "up.json"
-        ready.unlink(missing_ok=True)
         if os.environ.get("REKNIT_TEST_SECURED"):
             authority.create(self.home(CONTROL_PLANE) / "secure")
-        self._command(
-            CONTROL_PLANE, "up", "--foreground", "--host", self.host(CONTROL_PLANE).address
-        )
-        until(ready.exists, "the control plane", TIMEOUT)
+        self.up(address=self.host(CONTROL_PLANE).address)
 
     def start_node(self, node: str) -> None:
         endpoint = self.home(CONTROL_PLANE) / "up" / "endpoint.json"
         flags = (
-            f"--job={JOB}",
-            f"--node={node}",
             f"--nnodes=1:{len(self.nodes)}",
             f"--nats={endpoint}",
             *self._flags,
         )
         script = ("train.py", "steps", str(MICRO_BATCH_SECONDS), "100000", "-1")
-        self.launchers[node] = self._command(
-            node, "run", "--ring", "--secret-file=secret", *flags, *script
-        )
-
-    def query(self, *args: str, code: int = 0) -> Any:
-        """Run a `reknit` command on the control plane's host, and return its JSON output."""
-        command = self._command(CONTROL_PLANE, *args, "--job", JOB, "--json")
-        assert command.wait(TIMEOUT) == code, command.shown
-        return json.loads("\n".join(command.out))
-
-    def _command(self, host: str, *args: str) -> Command:
-        env = self.sandbox.env | {"REKNIT_HOME": str(self.home(host)), "OMP_NUM_THREADS": "1"}
-        return self.sandbox.start(*args, env=env, wrap=self.host(host).wrap)
-
-    def pids(self, host: str, containing: str = "") -> list[int]:
-        """Return the live processes of a host whose command lines contain the given text."""
-        found = []
-        for pid in self.sandbox.pids(containing):
-            with contextlib.suppress(psutil.Error):
-                if psutil.Process(pid).environ().get("REKNIT_HOME") == str(self.home(host)):
-                    found.append(pid)
-        return found
+        self.launch("--ring", "--secret-file=secret", *flags, *script, node=node)
 
     def worker_pids(self) -> dict[str, int]:
         """Return the process that completed each worker's latest step."""
-        return {worker: step.pid for worker, step in self._latest_steps().items()}
+        return {worker: step.pid for worker, step in self._step_log.latest_by_worker().items()}
 
     # Steps and events
 
     def steps(self, since: float = 0.0) -> list[Step]:
         return [step for step in self._step_log.read() if step.time > since]
 
-    def _latest_steps(self) -> dict[str, Step]:
-        return {step.worker: step for step in sorted(self.steps(), key=lambda step: step.time)}
-
     def generation(self, at: float) -> int:
         """Return the latest generation that had completed a step at the given time."""
         return max((step.generation for step in self.steps() if step.time <= at), default=0)
 
-    def events(self, kind: str, since: float = 0.0, **fields: object) -> list[Event]:
-        """Return the matching events that have been received so far."""
-        if self._follower is None or self._follower.process.poll() is not None:
-            # The command exits if the job does not exist yet, and some tests kill it with the
-            # control plane.
-            self._follower = self._command(
-                CONTROL_PLANE, "events", "--job", JOB, "--follow", "--json"
-            )
-            self._events = []
-        for row in map(json.loads, self._follower.out[len(self._events) :]):
-            self._events.append(row["event"] | {"at": row["time"]})
-        wanted = (fields | {"kind": kind}).items()
-        return [event for event in self._events if event["at"] > since and wanted <= event.items()]
+    def _update_events(self) -> None:
+        # The follower exits if the job does not exist yet. Some tests kill it and delete the log.
+        if not self.event_log.is_following:
+            self.event_log.clear()
+            self.event_log.follow()
 
     def world(self) -> Event:
         """Return the latest running membership.
@@ -189,11 +130,7 @@ class MultiHostJob:
         """
         generation = self.generation(time.time())
         return self.wait_for(
-            lambda: [
-                w
-                for w in self.events("world.changed", status="running")
-                if w["generation"] >= generation
-            ],
+            lambda: [w for w in self.worlds() if w["generation"] >= generation],
             f"generation {generation}",
         )[-1]
 
@@ -212,31 +149,10 @@ class MultiHostJob:
 
     # Waiting
 
-    def wait_for(self, condition: Callable[[], T | None], what: str) -> T:
-        """Poll until the condition holds, and return its value.
-
-        A timeout reports the state of the job.
-        """
-        try:
-            return until(condition, what, TIMEOUT, 0.1)
-        except AssertionError as error:
-            steps = [
-                f"{step}, {time.time() - step.time:.0f} s ago"
-                for step in self._latest_steps().values()
-            ]
-            worlds = [
-                f"{w['generation']} {w['status']}: {w['reason']}"
-                for w in self.events("world.changed")[-8:]
-            ]
-            output = [
-                f"{node}: {line}"
-                for node, launcher in self.launchers.items()
-                for line in launcher.err[-15:]
-            ]
-            raise AssertionError("\n".join([str(error), *steps, *worlds, *output])) from None
-
-    def wait_for_event(self, kind: str, since: float = 0.0, **fields: object) -> Event:
-        return self.wait_for(lambda: self.events(kind, since, **fields), f"{kind} with {fields}")[0]
+    def describe(self) -> str:
+        latest = self._step_log.latest_by_worker().values()
+        steps = [f"{step}, {time.time() - step.time:.0f} s ago" for step in latest]
+        return "\n".join([*steps, super().describe()])
 
     def wait_until_training(self, workers: Collection[str] | None = None) -> None:
         """Wait until exactly these workers, by default all, are members and have each computed part
@@ -245,7 +161,7 @@ class MultiHostJob:
         since, wanted = time.time(), set(workers or self.workers)
 
         def training() -> bool:
-            worlds = self.events("world.changed", status="running")
+            worlds = self.worlds()
             if not worlds or {member["worker"] for member in worlds[-1]["members"]} != wanted:
                 return False
             return {
@@ -319,7 +235,5 @@ class MultiHostJob:
         """Stop the job, and compare the state after every step with that of a single process
         without failures.
         """
-        self._command(CONTROL_PLANE, "stop", "--job", JOB).wait(TIMEOUT)
-        for launcher in self.launchers.values():
-            launcher.wait(TIMEOUT)
+        self.stop()
         assert_matches_baseline(self._step_log, self.sandbox.directory)

@@ -7,9 +7,9 @@ import re
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from support.agents import until
-from support.launchers import Command, Sandbox, until_or_exit
-from support.timeouts import TIMEOUT
+from harness.events import job_events
+from harness.sandbox import Command, Sandbox, until_or_exit
+from harness.waiting import TIMEOUT, until
 
 T = TypeVar("T")
 
@@ -68,12 +68,8 @@ def poll(condition: Callable[[], T | None], what: str) -> T:
 
 def events(sandbox: Sandbox, job: str, kind: str) -> list[dict[str, Any]]:
     """Return the job's events of one kind, each with its ``seq`` and ``time`` in the event log."""
-    rows = sandbox.json("events", "--job", job)
-    return [
-        row["event"] | {"seq": row["seq"], "time": row["time"]}
-        for row in rows
-        if row["event"]["kind"] == kind
-    ]
+    rows = job_events(sandbox, job).rows(kind)
+    return [row["event"] | {"seq": row["seq"], "time": row["time"]} for row in rows]
 
 
 def members(sandbox: Sandbox, job: str) -> dict[str, dict[str, Any]]:

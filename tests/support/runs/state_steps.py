@@ -10,11 +10,12 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from support.agents import until
-from support.launcher_comparison import SCRIPTS, torchrun
-from support.launchers import Sandbox
-from support.runs.step_notes import SLOTS, Step, StepLog, wait_until_training_together
-from support.timeouts import TIMEOUT
+from harness.job import torchrun
+from harness.sandbox import Sandbox
+from harness.step_log import Step, StepLog
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import SCRIPTS
+from support.runs.step_notes import SLOTS, wait_until_training_together
 
 STATE_SCRIPT = SCRIPTS / "state_step_log.py"
 

@@ -1,19 +1,15 @@
-"""A training script whose workers log a digest of their state after each step, and a reader for
-those logs.
-"""
+"""A training script whose workers log a digest of their state after each step."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import os
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-from support.agents import until
-from support.timeouts import TIMEOUT
+from harness.step_log import Step, StepLog
+from harness.waiting import TIMEOUT, until
 
 SLOTS = 8
 SCRIPT = '''
@@ -66,43 +62,6 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
             break
 '''
 STEPS_PER_EPOCH = 8
-
-
-@dataclasses.dataclass(frozen=True)
-class Step:
-    """A step that one process has completed.
-
-    `digest` covers the model and optimizer state after the step.
-    """
-
-    step: int
-    generation: int
-    time: float
-    pid: int
-    worker: str
-    slots: int
-    digest: str
-
-
-class StepLog:
-    """Incrementally reads the step logs that the workers write to a directory."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._offsets: dict[Path, int] = {}
-        self._steps: list[Step] = []
-
-    def read(self) -> list[Step]:
-        """Return all steps that have been logged so far."""
-        for file in sorted(self._directory.glob("*.jsonl")):
-            at = self._offsets.get(file, 0)
-            with file.open("rb") as lines:
-                lines.seek(at)
-                complete = lines.read().rpartition(b"\n")[0]
-            if complete:
-                self._offsets[file] = at + len(complete) + 1
-                self._steps += [Step(**json.loads(line)) for line in complete.splitlines()]
-        return self._steps
 
 
 def baseline_digests(directory: Path, steps: int) -> dict[int, str]:

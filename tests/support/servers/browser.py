@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import until
+from harness.waiting import until
 
 pytest.importorskip("selenium", reason="selenium is not installed; run `make setup`")
 

@@ -25,11 +25,11 @@ from typing import Any
 import httpx
 import pytest
 
+from harness import background
+from harness.sandbox import Sandbox
+from harness.waiting import until
 from reknit.deploy.embedded_broker import binary
-from support import background
-from support.agents import until
 from support.clusters import free_ports
-from support.launchers import Sandbox
 
 SPACE = "/api/v1/namespaces/reknit"
 JOBS = "/apis/batch/v1/namespaces/reknit/jobs"

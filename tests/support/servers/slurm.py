@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from support import background
-from support.agents import until
+from harness import background
+from harness.waiting import until
 
 ADDRESS = "10.77.0.1"
 CONFIG = """

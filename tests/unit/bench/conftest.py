@@ -1,4 +1,4 @@
-"""Makes the benchmarks' `harness` package importable."""
+"""Makes the benchmarks' `benchlib` package importable."""
 
 import sys
 from pathlib import Path

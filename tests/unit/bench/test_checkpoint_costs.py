@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from harness.scale.checkpoints import save
+from benchlib.scale.checkpoints import save
 
 RANKS = 32
 

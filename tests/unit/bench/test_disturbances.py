@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from harness.disturbances.results import Outcome, Row, Target, describe, misses, steps_rolled_back
+
+from benchlib.disturbances.results import Outcome, Row, Target, describe, misses, steps_rolled_back
 
 SCRIPT = Path(__file__).parents[3] / "bench" / "disturbances.py"
 CONTINUED = Outcome(

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
-import elastic
 import pytest
-from harness import marked_scripts
-from harness.resize_checks import (
+
+import elastic
+from benchlib import marked_scripts
+from benchlib.resize_checks import (
     Attempt,
     Execution,
     max_weight_difference,

@@ -6,9 +6,10 @@ import math
 from pathlib import Path
 
 import pytest
+
 import recovery
 import reduction
-from harness.scale.cost import Cost
+from benchlib.scale.cost import Cost
 
 
 @pytest.mark.parametrize(("value", "met"), [(4, True), (4.01, False), (math.nan, False)])

@@ -7,7 +7,7 @@ from __future__ import annotations
 import cProfile
 import pickle
 
-from harness.scale.synthetic_job import SyntheticJob
+from benchlib.scale.synthetic_job import SyntheticJob
 
 
 def test_events_and_function_calls_per_node_do_not_grow_with_the_job() -> None:

@@ -16,7 +16,7 @@ def load(name: str) -> ModuleType:
     """Import a module of the soak test without adding bench/, which has modules such as `state`, to
     `sys.path`.
     """
-    file = Path(__file__).parents[3] / "bench" / "harness" / "soak" / f"{name}.py"
+    file = Path(__file__).parents[3] / "bench" / "benchlib" / "soak" / f"{name}.py"
     spec = importlib.util.spec_from_file_location(f"soak_{name}", file)
     assert spec is not None
     assert spec.loader is not None

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 
 import pytest
-from harness.soak.checks import MIN_SAMPLES, largest_growth
-from harness.soak.resources import role_series
+
+from benchlib.soak.checks import MIN_SAMPLES, largest_growth
+from benchlib.soak.resources import role_series
 
 
 @pytest.mark.parametrize("leak", [0, 60])

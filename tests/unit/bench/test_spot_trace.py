@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from harness.spot_trace import (
+
+from benchlib.spot_trace import (
     QUICK_TRACE,
     TRACE,
     Event,
@@ -15,15 +16,15 @@ from harness.spot_trace import (
     steps_per_second,
     useful_steps,
 )
-from harness.steplog import StepRecord
+from harness.step_log import Step
 
 
-def train(steps: range, *, after: float, nodes: int) -> list[StepRecord]:
+def train(steps: range, *, after: float, nodes: int) -> list[Step]:
     """Return the records of consecutive steps, each of which takes 1 s on two nodes and 2 s on one
     node.
     """
     return [
-        StepRecord(step, 0, after + count * 2 / nodes, rank, f"rank{rank}", 1)
+        Step(step, 0, after + count * 2 / nodes, rank, f"rank{rank}", 1)
         for count, step in enumerate(steps, start=1)
         for rank in range(nodes)
     ]
@@ -63,7 +64,7 @@ def test_progress_excludes_repeated_steps() -> None:
 
 
 def test_accounting_ignores_workers_that_are_syncing() -> None:
-    records = [*train(range(3), after=0.0, nodes=1), StepRecord(0, 0, 7.0, 9, "joining", 0)]
+    records = [*train(range(3), after=0.0, nodes=1), Step(0, 0, 7.0, 9, "joining", 0)]
     assert progress(records, 0.0, 8.0) == 3
     assert useful_steps(records) == [UsefulStep(2.0, 1), UsefulStep(4.0, 1), UsefulStep(6.0, 1)]
 

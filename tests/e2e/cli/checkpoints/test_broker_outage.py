@@ -7,12 +7,12 @@ from __future__ import annotations
 import json
 import signal
 
+from harness.sandbox import Sandbox, kill_control_plane
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.manifest import Manifest, list_manifests
 from reknit.job.run.terms import SUPERSEDED
-from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
-from support.timeouts import TIMEOUT
 
 
 def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.sandbox import Command, Sandbox
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.manifest import list_manifests
-from support.launchers import Command, Sandbox
 from support.runs.probes import (
     TRAINING,
     committed_steps,
@@ -20,7 +21,6 @@ from support.runs.probes import (
     poll,
     wait_for_steps,
 )
-from support.timeouts import TIMEOUT
 
 RUN = ("run", "--ring", "--job", "t")
 

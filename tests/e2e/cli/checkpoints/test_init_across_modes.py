@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 
 # Each run also trains plain copies of its models, which load the previous run's copies with torch's
 # own functions. All ranks use the same batch, so averaging their gradients is exact.

@@ -7,7 +7,7 @@ import sys
 
 import torch
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 from support.runs.probes import events
 
 SCRIPT = """

@@ -7,7 +7,7 @@ import json
 import pytest
 
 import reknit
-from support.launchers import WITH_TORCH, Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 
 SCRIPT = """
 import json, pathlib, time

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.sandbox import Sandbox, kill_control_plane
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.manifest import Manifest, list_manifests
 from reknit.checkpoint.object_store import storage_path
-from support.launchers import Sandbox, kill_control_plane
 from support.runs.probes import TRAINING, events, poll, steps_done, wait_for_steps
-from support.timeouts import TIMEOUT
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 import boto3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
 from support.runs.probes import TRAINING, events, poll
 
 WITH_STATE = """

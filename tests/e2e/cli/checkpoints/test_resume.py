@@ -9,9 +9,10 @@ from typing import Any
 import msgspec
 import psutil
 
+from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
 from reknit.config import child_process_env
-from support.launchers import WITHOUT_TORCH, Command, Sandbox
 from support.runs.probes import (
     GATED,
     TRAINING,
@@ -23,7 +24,6 @@ from support.runs.probes import (
     wait_for_scripts,
     wait_for_steps,
 )
-from support.timeouts import TIMEOUT
 
 
 def start(sandbox: Sandbox, *arguments: str, home: str = "") -> Command:

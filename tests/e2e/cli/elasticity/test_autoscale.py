@@ -4,20 +4,19 @@ nodes.
 
 from __future__ import annotations
 
+from harness.sandbox import Sandbox, until_or_exit
+from harness.waiting import TIMEOUT, until
 from reknit.config.settings import usable_cores
-from support.agents import until
-from support.launchers import Sandbox, until_or_exit
-from support.runs.jobs import Job
+from support.runs.local_job import LocalJob
 from support.runs.state_steps import assert_each_step_ran_once, long_state_script
-from support.timeouts import TIMEOUT
 
 
 def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: Sandbox) -> None:
-    job = Job(sandbox, "j")
+    job = LocalJob(sandbox, "j")
     job.up({"REKNIT_PROVIDER": "local"})
     # A worker with one thread per core fills its node.
     size = ("--nnodes", "1:2", "--threads", str(usable_cores()))
-    job.node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
+    job.start_node("a", "--ring", *size, "--autoscale", "act,efficiency=0.3,max=2")
     until(
         lambda: any(step.worker == "local-1-0" for step in job.steps()),
         "a second node",
@@ -36,9 +35,9 @@ def test_local_provider_starts_a_node_when_another_worker_is_efficient(sandbox: 
 def test_local_provider_grows_a_job_in_restart_mode_without_repeating_a_step(
     sandbox: Sandbox,
 ) -> None:
-    job = Job(sandbox, "j", script=long_state_script())
+    job = LocalJob(sandbox, "j", script=long_state_script())
     job.up({"REKNIT_PROVIDER": "local"})
-    job.node("a", "--nnodes", "1:2", "--autoscale", "act,efficiency=0.3")
+    job.start_node("a", "--nnodes", "1:2", "--autoscale", "act,efficiency=0.3")
     until_or_exit(
         sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 3, "a second node", 0.5
     )

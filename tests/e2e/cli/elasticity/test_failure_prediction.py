@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from support.agents import until
-from support.launchers import Sandbox, until_or_exit
-from support.runs.jobs import Job
+from harness.sandbox import Sandbox, until_or_exit
+from harness.waiting import TIMEOUT, until
+from support.runs.local_job import LocalJob
 from support.runs.state_steps import assert_each_step_ran_once, long_state_script
 from support.runs.step_notes import SCRIPT
-from support.timeouts import TIMEOUT
 
 LIMIT_MIB = 900
 LEAK = f'''
@@ -33,10 +32,10 @@ LEAKY = SCRIPT.replace("\nwith reknit.join(", f"{LEAK}\n\nwith reknit.join(").re
 
 
 def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox) -> None:
-    job = Job(sandbox, "j", script=LEAKY)
+    job = LocalJob(sandbox, "j", script=LEAKY)
     job.up()
     for node in "ab":
-        job.node(
+        job.start_node(
             node,
             "--ring",
             "--nnodes",
@@ -67,14 +66,14 @@ def test_leaking_rank_is_restarted_without_repeating_a_step(sandbox: Sandbox) ->
     script = long_state_script().replace("\nstate = ", "\nleaked = []\nstate = ")
     leak = "        if rank == 1 and len(leaked) == step:  # Only the first attempt leaks.\n"
     leak += "            leaked.append(b'x' * (6 << 20))\n"
-    job = Job(
+    job = LocalJob(
         sandbox,
         "j",
         script=script.replace("        optimizer.step()\n", f"        optimizer.step()\n{leak}"),
     )
     job.up()
     for node in "ab":
-        job.node(
+        job.start_node(
             node,
             "--nnodes",
             "2",

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import signal
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.jobs import Job
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
+from support.runs.local_job import LocalJob
 from support.runs.probes import latest_checkpoint_step, poll
 from support.runs.step_notes import SCRIPT
-from support.timeouts import TIMEOUT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
 SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")
-"""Without ``Job.go``, 60 epochs take over two minutes, so the run does not complete before it is
+"""Without ``LocalJob.go``, 60 epochs take over two minutes, so the run does not complete before it is
 interrupted.
 """
 
@@ -21,10 +20,10 @@ interrupted.
 def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
     sandbox: Sandbox,
 ) -> None:
-    job = Job(sandbox, "j", script=SLOW_SCRIPT, epochs=60)
+    job = LocalJob(sandbox, "j", script=SLOW_SCRIPT, epochs=60)
     job.up()
     for node in "abc":
-        job.node(node, *FLAGS)
+        job.start_node(node, *FLAGS)
     job.wait_until_training({"a-0", "b-0", "c-0"})
 
     def is_gone(worker: str) -> bool:
@@ -48,12 +47,12 @@ def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
 
     job.go()
     for node in "ab":
-        job.node(node, *FLAGS)
+        job.start_node(node, *FLAGS)
     until(lambda: len(job.steps()) > noted, "training to resume", TIMEOUT, every=0.2)
     assert [launcher.wait(TIMEOUT) for launcher in job.launchers.values()] == [0, 0]
     assert min(step.step for step in job.steps()[noted:]) == committed
 
-    assert job.node("c", *FLAGS).wait(TIMEOUT) == 0
+    assert job.start_node("c", *FLAGS).wait(TIMEOUT) == 0
     assert len(job.events("job.submitted")) == 1
     assert job.check() == job.total
     assert "insufficient-workers" not in {event["alert"] for event in job.events("monitor.alert")}

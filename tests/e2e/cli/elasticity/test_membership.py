@@ -11,13 +11,12 @@ from typing import Any
 
 import pytest
 
-from support.agents import until
-from support.launchers import Sandbox
-from support.runs.jobs import Job
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
+from support.runs.local_job import LocalJob
 from support.runs.probes import poll
 from support.runs.step_notes import SCRIPT
 from support.runs.wall_clock import NoCompiler, WallClock
-from support.timeouts import TIMEOUT
 
 LAST_CALL = 2.0
 WORKERS = {"a-0", "b-0", "c-0"}
@@ -34,7 +33,7 @@ RAISES_ON_REQUEST = SCRIPT.replace(
 class History:
     """``settled`` holds the membership after all nodes have joined, and after each recovery."""
 
-    job: Job
+    job: LocalJob
     settled: list[dict[str, Any]]
     exit_codes: list[int]
 
@@ -45,7 +44,7 @@ def history(module_sandbox: Sandbox) -> History:
 
     Then an active worker fails until the restart budget is spent.
     """
-    job = Job(module_sandbox, "j", script=RAISES_ON_REQUEST)
+    job = LocalJob(module_sandbox, "j", script=RAISES_ON_REQUEST)
     job.up()
     flags = (
         "--ring",
@@ -59,7 +58,7 @@ def history(module_sandbox: Sandbox) -> History:
         "3",
     )
     for node in "abc":
-        job.node(node, *flags)
+        job.start_node(node, *flags)
         until(
             lambda node=node: any(s.worker == f"{node}-0" for s in job.steps()),
             f"node {node}",
@@ -158,10 +157,10 @@ def test_job_tolerates_frozen_and_jumping_wall_clocks(sandbox: Sandbox) -> None:
     frozen_at = float(int(time.time()))
     for clock in clocks.values():
         clock.freeze(frozen_at)
-    job = Job(sandbox, "j")
+    job = LocalJob(sandbox, "j")
     job.up(clocks["services"].env)
     for node in "ab":
-        job.node(
+        job.start_node(
             node, "--ring", "--nnodes", "2", "--checkpoint-every-seconds", "1", env=clocks[node].env
         )
     job.wait_until_training({"a-0", "b-0"})

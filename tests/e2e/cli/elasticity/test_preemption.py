@@ -6,7 +6,8 @@ import contextlib
 import os
 import signal
 
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT
 from support.runs.probes import (
     TRAINING,
     events,
@@ -17,7 +18,6 @@ from support.runs.probes import (
     wait_for_steps,
 )
 from support.servers.metadata_service import MetadataService
-from support.timeouts import TIMEOUT
 
 
 def test_notice_drains_the_node_and_the_last_node_saves(sandbox: Sandbox) -> None:

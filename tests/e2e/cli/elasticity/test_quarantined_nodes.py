@@ -6,10 +6,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.agents import until
-from support.launchers import Sandbox
+from harness.sandbox import Sandbox
+from harness.waiting import TIMEOUT, until
 from support.runs.probes import TRAINING, events, members, poll, wait_for_steps
-from support.timeouts import TIMEOUT
 
 # A worker of node b raises once for each file named fault-*.
 FAULTY = TRAINING.replace(

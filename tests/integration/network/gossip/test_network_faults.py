@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from harness.hosts import Hosts
 from reknit.network.gossip.observers import aggregate_reports, observers
 from support import agents
 from support.membership.gossip_timing import FAST
-from support.runs.hosts import Hosts
 from support.runs.multi_host_job import network
 
 pytestmark = pytest.mark.slow

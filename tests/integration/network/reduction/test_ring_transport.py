@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 import torch
 
+from harness.waiting import until
 from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Range, ReductionMethod, ReductionSelected, ReductionServerJoined
@@ -30,7 +31,6 @@ from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.all_reduce import Reduction, route
 from reknit.worker.ring.collective.server_transport import ServerTransport
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
-from support.agents import until
 from support.ring.pairs import pair
 
 DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from harness.waiting import until
 from reknit._utils import msgpack_codec
 from reknit.config.address import split
 from reknit.events import Member
@@ -27,7 +28,6 @@ from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import MAX_CHUNK, MAX_ROUND, PURPOSE, Round, Term
 from reknit.services.reduction.server import ReductionServer
-from support.agents import until
 from support.keys import JOB, Keys
 
 VALUES = [np.full(4, value, np.float32) for value in (1e8, -1e8, 1)]

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from harness.waiting import until
 from reknit._utils.errors import LogReplaced
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
@@ -23,7 +24,7 @@ from reknit.events import (
     WorkerExited,
     WorkerStarted,
 )
-from support.agents import AgentUnderTest, agent, alive, until
+from support.agents import AgentUnderTest, agent, alive
 
 FOREVER = "import time\nprint('runs', flush=True)\nwhile True:\n    time.sleep(0.05)\n"
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import until
 from reknit.events import (
     AgentLeft,
     DrainRequested,
@@ -22,7 +23,7 @@ from reknit.events import (
     WorkerStarted,
     WorkerStuck,
 )
-from support.agents import AgentUnderTest, alive, until
+from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
 

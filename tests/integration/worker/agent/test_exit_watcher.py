@@ -16,6 +16,7 @@ from queue import SimpleQueue
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit._utils import memfd
 from reknit.events import (
     Event,
@@ -29,7 +30,7 @@ from reknit.events import (
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock
-from support.agents import AgentUnderTest, alive, until
+from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
 

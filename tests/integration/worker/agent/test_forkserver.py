@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.timeouts import TIMEOUT
+from harness.waiting import TIMEOUT
 
 EXIT_DURING_FORK = """
 import os, signal

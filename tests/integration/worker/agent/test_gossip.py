@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import until
 from reknit.bus.bus_thread import BusThread
 from reknit.events import AgentJoined, NodeHeartbeat
-from support.agents import AgentUnderTest, until
+from support.agents import AgentUnderTest
 
 Make = Callable[..., AgentUnderTest]
 

@@ -7,9 +7,9 @@ import asyncio
 import psutil
 import pytest
 
+from harness.waiting import TIMEOUT, until
 from reknit.worker.agent.health_check import HealthCheck
-from support.agents import alive, until
-from support.timeouts import TIMEOUT
+from support.agents import alive
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,13 @@ from tempfile import TemporaryDirectory
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentJoined, AgentLeft, WorkerExited
 from reknit.worker.agent import last_will
 from reknit.worker.agent.last_will import LastWill
-from support.agents import AgentUnderTest, alive, until
+from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
 

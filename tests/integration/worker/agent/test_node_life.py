@@ -14,9 +14,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit.bus.bus_thread import BusThread
 from reknit.events import AgentJoined, DrainRequested, NodeHeartbeat, WorkerExited, WorkerStarted
-from support.agents import AgentUnderTest, alive, until
+from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
 

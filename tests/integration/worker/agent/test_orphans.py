@@ -10,8 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit.events import WorkerExited, WorkerStarted
-from support.agents import AgentUnderTest, alive, until
+from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
 

@@ -5,10 +5,10 @@ import os
 import threading
 from pathlib import Path
 
+from harness.waiting import until
 from reknit._utils import state_files
 from reknit.worker.agent.output import Console, Output
 from reknit.worker.agent.worker_logs import WorkerLogs
-from support.agents import until
 
 
 class Blocked(io.BytesIO):

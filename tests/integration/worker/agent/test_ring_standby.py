@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import until
 from reknit.events import WorkerStarted
-from support.agents import AgentUnderTest, until
+from support.agents import AgentUnderTest
 from support.restart_jobs import READY
 
 SCRIPT = """

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
+from harness.waiting import until
 from reknit.config.child_process_env import WORKER, WorkerContext
 from reknit.events import WorkerExited, WorkerFailed, WorkerStarted
-from support.agents import AgentUnderTest, until
+from support.agents import AgentUnderTest
 
 Make = Callable[..., AgentUnderTest]
 

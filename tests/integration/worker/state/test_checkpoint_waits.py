@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from harness.waiting import TIMEOUT
 from reknit._utils.atomic_file import DurableFile
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import remove_leftover_files
@@ -28,7 +29,6 @@ from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import JOB, RUN
 from support.ring.rings import wait_until
-from support.timeouts import TIMEOUT
 
 
 class SlowCommits(Group):

@@ -12,10 +12,10 @@ from typing import Any
 import torch.distributed as dist
 import torch.multiprocessing
 
+from harness.waiting import TIMEOUT
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots.contents import agree_on_holders
 from reknit.worker.state.snapshots.sharing import Bucket, Holders
-from support.timeouts import TIMEOUT
 
 SIZE = 4
 

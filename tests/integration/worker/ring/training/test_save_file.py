@@ -13,7 +13,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from support.worker_group import WorkerGroup
 
-SCRIPT = "support.scripts.keeper:train"
+SCRIPT = "support.scripts.saves_each_step:train"
 
 
 def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:

@@ -8,13 +8,13 @@ import socket
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
 from reknit.worker.state.snapshots import memory_source, transfer
 from reknit.worker.state.snapshots.parts import Copy, Part
-from support.timeouts import TIMEOUT
 
 
 @pytest.fixture(autouse=True)

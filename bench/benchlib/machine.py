@@ -1,0 +1,85 @@
+"""Describes the machine on which a benchmark runs, and measures the CPU use of unrelated processes."""
+
+from __future__ import annotations
+
+import os
+import platform
+import time
+from dataclasses import dataclass
+from importlib.metadata import version
+from typing import Any
+
+import psutil
+
+from harness.sandbox import Sandbox
+
+QUIET = 0.1
+"""Maximum fraction of CPU time that other processes may use on a machine that counts as idle."""
+
+
+def describe() -> dict[str, Any]:
+    """Return the machine's CPU, memory, software versions and current load."""
+    return {
+        "cpu": platform.processor() or platform.machine(),
+        "cores": cores(),
+        "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
+        "system": platform.platform(terse=True),
+        "python": platform.python_version(),
+        "torch": version("torch"),
+        "load_1m": load(),
+    }
+
+
+def cores() -> int:
+    """Return how many cores this process may use."""
+    return len(os.sched_getaffinity(0))
+
+
+def load() -> float:
+    """Return the load average of the last minute."""
+    return round(os.getloadavg()[0], 2)
+
+
+@dataclass(frozen=True, slots=True)
+class Busy:
+    """A sample of the CPU seconds used by the whole machine and by each of the benchmark's processes."""
+
+    at: float
+    total: float
+    ours: dict[int, float]
+
+    @classmethod
+    def now(cls, sandbox: Sandbox | None = None) -> Busy:
+        """Sample the CPU time counters."""
+        times = psutil.cpu_times()
+        ours: dict[int, float] = {}
+        for pid in sandbox.alive() if sandbox is not None else []:
+            try:
+                used = psutil.Process(pid).cpu_times()
+            except psutil.NoSuchProcess:
+                continue
+            ours[pid] = used.user + used.system
+        return cls(
+            time.monotonic(),
+            sum(times) - times.idle - times.iowait - times.guest - times.guest_nice,
+            ours,
+        )
+
+    def others_since(self, before: Busy) -> float:
+        """Return the fraction of the machine's CPU time, from 0 to 1, that other processes used since `before`.
+
+        The time of a benchmark process that has exited in between is attributed to other processes.
+        """
+        seconds = max(self.at - before.at, 1e-9) * (os.cpu_count() or 1)
+        ours = sum(used - before.ours.get(pid, 0.0) for pid, used in self.ours.items())
+        return max(0.0, (self.total - before.total - ours) / seconds)
+
+
+def wait_until_quiet(at_most: float) -> None:
+    """Wait until the machine has been idle for half a second, or until `at_most` seconds have passed."""
+    deadline = time.monotonic() + at_most
+    while time.monotonic() < deadline:
+        before = Busy.now()
+        time.sleep(0.5)
+        if Busy.now().others_since(before) < QUIET:
+            return

@@ -1,0 +1,105 @@
+"""Time-slices the runs that a benchmark compares: each runs for one second while all others are stopped.
+
+The speed of a virtual machine can drift by 20% within a minute, so consecutive runs cannot resolve
+a 5% difference. Timer-driven work, such as heartbeats and snapshots, becomes due during each pause
+and counts against the run.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import signal
+import struct
+import time
+from collections.abc import Callable, Sequence
+
+from harness.processes import send_signal
+from harness.sandbox import Sandbox
+from harness.waiting import WaitFailed
+
+TURN = 1.0
+"""Length of a time slice in seconds."""
+
+
+@dataclasses.dataclass
+class Contender:
+    """One of the time-sliced benchmark runs, with all of its processes."""
+
+    sandbox: Sandbox
+    ended: Callable[[], bool]
+    # Wall-clock start and end of each pause.
+    stops: list[tuple[float, float]] = dataclasses.field(default_factory=list)
+    _stopped: list[int] = dataclasses.field(default_factory=list)
+    _since = 0.0
+
+    def own_time(self, wall: float) -> float:
+        """Convert a wall-clock time to a clock that does not advance while this run is paused."""
+        return wall - sum(min(end, wall) - start for start, end in self.stops if start < wall)
+
+    def stop(self) -> None:
+        """Pause the run's processes, oldest first, so that no parent observes a stopped child."""
+        if not self._stopped:
+            self._stopped = self.sandbox.alive()
+            send_signal(signal.SIGSTOP, *self._stopped)
+            self._since = time.time()
+
+    def before_resume(self) -> None:
+        """Act at the end of a pause, while the processes are still stopped.
+
+        Subclasses may override this.
+        """
+
+    def resume(self) -> None:
+        """Resume the run's processes, youngest first."""
+        if self._stopped:
+            self.stops.append((self._since, time.time()))
+            self.before_resume()
+            send_signal(signal.SIGCONT, *self._stopped)
+            self._stopped = []
+
+
+class ClockedContender(Contender):
+    """A contender whose ranks can read from the file `paused` how long they have been paused."""
+
+    def before_resume(self) -> None:
+        with (self.sandbox.directory / "paused").open("r+b") as file:
+            file.write(struct.pack("d", sum(end - start for start, end in self.stops)))
+
+    def speed(self, step_ends: Sequence[float], since: float, until: float) -> float:
+        """Return the steps per second of its own time, over the whole steps between two wall-clock times."""
+        ends = [end for end in step_ends if since <= end <= until]
+        return (len(ends) - 1) / (self.own_time(ends[-1]) - self.own_time(ends[0]))
+
+
+def take_turns(
+    runs: Sequence[Contender],
+    within: float,
+    turn: float = TURN,
+    between_turns: Callable[[], None] = lambda: None,
+) -> None:
+    """Alternate between the runs until all have finished.
+
+    `between_turns` takes no time from any run.
+
+    Raises:
+        WaitFailed: If the runs have not finished after `within` seconds.
+    """
+    deadline = time.monotonic() + within
+    try:
+        for run in itertools.takewhile(
+            lambda _: not all(contender.ended() for contender in runs), itertools.cycle(runs)
+        ):
+            if time.monotonic() > deadline:
+                raise WaitFailed(f"the runs did not finish within {within:.0f} s")
+            if run.ended():
+                continue
+            for other in runs:
+                if other is not run:
+                    other.stop()
+            between_turns()
+            run.resume()
+            time.sleep(turn)
+    finally:
+        for run in runs:
+            run.resume()

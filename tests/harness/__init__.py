@@ -1,0 +1,6 @@
+"""Runs real processes and jobs for the tests and the benchmarks.
+
+A `Sandbox` starts commands, and finds and kills their processes. A `Job` starts the nodes of one
+job in a sandbox, and observes them. `Hosts` emulates a network of machines. This package imports
+neither pytest nor anything from `tests/support` or `bench`.
+"""

@@ -1,0 +1,103 @@
+"""A job whose nodes all run on this machine, and whose workers log every step."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from harness.job import Job
+from harness.sandbox import Command, Sandbox
+from harness.step_log import Step, StepLog
+from support.runs.step_notes import (
+    SCRIPT,
+    STEPS_PER_EPOCH,
+    assert_matches_baseline,
+)
+
+PACE = 0.02
+"""The script sleeps this many seconds per micro-batch until `LocalJob.go` is called."""
+
+
+class LocalJob(Job):
+    """Starts the nodes of a local job, and observes its steps and events.
+
+    Args:
+        sandbox: The sandbox that holds the job's files and processes.
+        name: The job name.
+        script: The source of the training script. It must log its steps like `step_notes.SCRIPT`.
+        epochs: The length of the run. The default is longer than any test.
+    """
+
+    def __init__(
+        self, sandbox: Sandbox, name: str, *, script: str = SCRIPT, epochs: int = 100_000
+    ) -> None:
+        super().__init__(sandbox, name)
+        self.variables["OMP_NUM_THREADS"] = "1"
+        self.epochs = epochs
+        self.directory = sandbox.directory / f"steps-{name}"
+        self.directory.mkdir()
+        self._step_log = StepLog(self.directory)
+        self._script = sandbox.script("train.py", script)
+
+    def start_node(self, node: str, *flags: str, env: Mapping[str, str] | None = None) -> Command:
+        """Start the launcher of a node. `env` contains additional environment variables."""
+        script = (self._script, self.directory, str(PACE), str(self.epochs), "-1")
+        return self.launch(*flags, *script, node=node, variables=env)
+
+    # Observing the job
+
+    def steps(self) -> list[Step]:
+        """Return all steps that have been completed so far."""
+        return self._step_log.read()
+
+    def wait_until_training(
+        self, workers: Collection[str], slots: Collection[str] | None = None
+    ) -> None:
+        """Wait until exactly these workers are members, and each has completed a step in the latest
+        generation.
+
+        Args:
+            workers: The expected members.
+            slots: The members that must have computed micro-batches. The default is all members.
+        """
+
+        def is_training() -> bool:
+            worlds = self.worlds()
+            if not worlds or {m["worker"] for m in worlds[-1]["members"]} != set(workers):
+                return False
+            stepped = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"]}
+            computing = {
+                s.worker
+                for s in self.steps()
+                if s.generation == worlds[-1]["generation"] and s.slots
+            }
+            return stepped >= set(workers) and computing >= set(workers if slots is None else slots)
+
+        self.wait_for(lambda: self.steps() and is_training(), f"{sorted(workers)} train")
+
+    def pid(self, worker: str) -> int:
+        """Return the pid of the process that completed the worker's latest step."""
+        return self._step_log.latest_by_worker()[worker].pid
+
+    # Controlling the job
+
+    def go(self) -> None:
+        """Let the scripts run at full speed."""
+        (self.directory / "go").touch()
+
+    def stop(self) -> None:
+        """Stop the run gracefully with `reknit stop`, and wait for all launchers to exit."""
+        self.go()
+        super().stop()
+
+    def check(self) -> int:
+        """Compare every step with a failure-free run, verify the sample ledger, and return the
+        number of steps.
+        """
+        assert_matches_baseline(self._step_log, self.directory)
+        self.assert_ledger_verifies()
+        return max(step.step for step in self.steps()) + 1
+
+    @property
+    def total(self) -> int:
+        """The total number of steps in the run."""
+        return self.epochs * STEPS_PER_EPOCH
