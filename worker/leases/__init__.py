@@ -1,1 +1,1 @@
-"""``reknit.lease``, which distributes independent work items, and the file cache behind ``reknit.open``."""
+"""Distribution of independent work (``reknit.lease``), and the file cache (``reknit.open``)."""

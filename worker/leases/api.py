@@ -1,4 +1,4 @@
-"""``reknit.lease``: distributes the shards of a data source to whichever worker is free, without a ring.
+"""Implements ``reknit.lease``, which distributes the shards of a source to the free workers.
 
 Importing this module does not import torch.
 """
@@ -6,41 +6,27 @@ Importing this module does not import torch.
 from __future__ import annotations
 
 import collections
-import contextlib
 import importlib
+import math
 import os
 import signal
-import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-import msgspec
 import xxhash
 
-from reknit._utils.errors import ControlPlaneUnreachable, ShardsFailed, StateError, UsageError
-from reknit._utils.formatting import format_count
-from reknit.bus.bus import Received
-from reknit.bus.bus_thread import BusThread
-from reknit.bus.follow import LogSubscription
+from reknit._utils.errors import StateError, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import (
-    Grant,
-    LeaseGranted,
-    ResultsPublished,
-    ShardResult,
-    ShardsReported,
     WorkerLeasing,
 )
 from reknit.events.subjects import valid_name
 from reknit.job.leases.state import READ, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
-from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
-from reknit.worker.process.failure import Left, failure
 from reknit.worker.process.preloading import recorder
 
-from .shard_queue import REPORT_INTERVAL, Report, ShardQueue
+from .client import LeaseClient, LeaseSession, raise_if_failed
 
 _MAX_RESULT_BYTES = 4 * 1024 * 1024  # A result is stored in the event log.
 _RESULTS_TIMEOUT = 600.0  # In seconds.
@@ -112,11 +98,12 @@ class Lease:
             raise UsageError(
                 f"reknit.lease({name!r}): the arguments size, epochs and tries must be at least 1"
             )
+
         self._source = source
         self._size = size
         self._epochs = epochs
         self._tries = tries
-        self._count = -(-len(source) // size)
+        self._count = math.ceil(len(source) / size)
         # The positions of the shards in the source, by priority.
         self._order: Sequence[int] = range(self._count)
         if priority is not None:
@@ -171,6 +158,7 @@ class Lease:
         if settled < len(self):
             message = f"{len(self) - settled} shards of lease {self.name!r} are not done yet"
             raise UsageError(message, hint="read the results after the loop over the shards")
+
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
         ranks = sorted(range(self._count), key=self._order.__getitem__)
         return [
@@ -186,15 +174,19 @@ class Lease:
                 "this process is already iterating over the work items of "
                 f"reknit.lease({self.name!r})"
             )
+
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
             raise UsageError(
                 f"this process has already iterated over reknit.lease({self.name!r}), "
                 "and a name can be used only once per run",
-                hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
+                hint=(
+                    f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)"
+                ),
             )
         if context.sources:  # Workers that start later must run the same sources.
             script_snapshot.save_loaded(Path(context.sources))
+
         recorder.finish()
         opened = WorkerLeasing(
             worker=context.worker,
@@ -210,13 +202,14 @@ class Lease:
             tries=self._tries,
         )
         _open_leases.add(self.name)
-        shards = _LeaseClient(session, context, opened)
+        shards = LeaseClient(session, context, opened)
         try:
             while (number := shards.take()) is not None:
                 shard = self._shard(number)
                 yield shard
                 shard.closed = True
-                shards.finish(None if shard.failure else _result(shard), shard.failure)
+                result = None if shard.failure else _result(shard)
+                shards.finish(result, shard.failure)
             _finished_leases.add(key)
         finally:
             _open_leases.discard(self.name)
@@ -241,12 +234,13 @@ class Lease:
             elif (result := _result(shard)) is not None:
                 self._local_results[shard.number] = result
             self._settled.add(shard.number)
+
         failed = {
             number: reasons[-1]
             for number, reasons in failures.items()
             if len(reasons) >= self._tries
         }
-        _raise_if_failed(
+        raise_if_failed(
             self.name,
             failed,
             len(failed),
@@ -254,7 +248,7 @@ class Lease:
         )
 
     def _items(self, position: int) -> list[Any]:
-        return [self._source[i] for i in self._indices(position)]
+        return [self._source[index] for index in self._indices(position)]
 
     def _indices(self, position: int) -> range:
         return range(position * self._size, min((position + 1) * self._size, len(self._source)))
@@ -333,8 +327,10 @@ def _check_source(name: str, source: Any) -> None:
             f"{type(source).__name__}",
             hint=hint,
         )
-    indexed = hasattr(source, "__len__") and hasattr(source, "__getitem__")
-    if not indexed or isinstance(source, Mapping) or hasattr(source, "iloc"):
+
+    is_indexed = hasattr(source, "__len__") and hasattr(source, "__getitem__")
+    is_keyed = isinstance(source, Mapping) or hasattr(source, "iloc")  # `iloc` identifies pandas.
+    if is_keyed or not is_indexed:
         kind = type(source).__name__
         raise UsageError(
             f"the source of lease {name!r} must support integer indices, got a {kind}", hint=hint
@@ -346,23 +342,31 @@ def _check_source(name: str, source: Any) -> None:
 
 
 def _digest(source: Any, order: Sequence[int]) -> str:
-    """Return a digest of a data source's items and custom shard order, or "" if neither can be compared."""
-    if _is_array(source) or (isinstance(source, list | tuple) and _is_array(source[0])):
-        # See `_codec`.
+    """Return a digest of a source's items and shard order, or "" if neither can be compared."""
+    if _has_array_items(source):
+        # The import is deferred, so that a script without arrays does not load torch.
         content = importlib.import_module("reknit.worker.state.tensors.content_digest")
-        source = [
-            content.digest(source[i])
-            for i in range(0, len(source), -(-len(source) // _MAX_COMPARED_ROWS))
-        ]
-    plain = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
-    if not plain and isinstance(order, range):
+        stride = math.ceil(len(source) / _MAX_COMPARED_ROWS)
+        source = [content.digest(source[row]) for row in range(0, len(source), stride)]
+
+    is_comparable = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
+    has_custom_order = not isinstance(order, range)
+    if not (is_comparable or has_custom_order):
         return ""
+
     digest = xxhash.xxh3_64()
-    for item in source if plain else ():
-        digest.update(f"{item!r}\n".encode(errors="surrogatepass"))
-    if not isinstance(order, range):
+    if is_comparable:
+        for item in source:
+            digest.update(f"{item!r}\n".encode(errors="surrogatepass"))
+    if has_custom_order:
         digest.update(repr(order).encode())
     return digest.hexdigest()
+
+
+def _has_array_items(source: Any) -> bool:
+    if _is_array(source):
+        return True
+    return isinstance(source, list | tuple) and _is_array(source[0])
 
 
 def _is_array(value: Any) -> bool:
@@ -372,11 +376,9 @@ def _is_array(value: Any) -> bool:
 def _is_plain(item: Any) -> bool:
     if type(item) is dict:
         return all(_is_plain(part) for pair in item.items() for part in pair)
-    return (
-        item is None
-        or isinstance(item, _PLAIN_TYPES)
-        or (type(item) in (list, tuple) and all(map(_is_plain, item)))
-    )
+    if type(item) in (list, tuple):
+        return all(map(_is_plain, item))
+    return item is None or isinstance(item, _PLAIN_TYPES)
 
 
 def _codec() -> Any:
@@ -387,6 +389,7 @@ def _codec() -> Any:
 def _result(shard: Shard) -> bytes | None:
     if shard.result is None:
         return None
+
     data: bytes = _codec().to_bytes(shard.result, f"the result of shard {shard.number}")
     if len(data) > _MAX_RESULT_BYTES:
         raise StateError(
@@ -395,240 +398,3 @@ def _result(shard: Shard) -> bytes | None:
             hint="write the result to a file and return its path, or use smaller shards",
         )
     return data
-
-
-_POLL_SECONDS = 0.5
-# After this many seconds a request is repeated, because the broker may have lost its data.
-_REQUEST_TIMEOUT = 30.0
-_RESULT_BATCH_BYTES = 1024 * 1024
-_FLUSH_TIMEOUT = 10.0
-_MAX_LISTED_SHARDS = 5
-
-
-class _LeaseClient:
-    """Requests the shards of one lease from the shards service, and reports their progress and results.
-
-    Args:
-        session: The session, which has the connection to the broker.
-        context: This worker's identity.
-        opened: The event that describes the lease.
-    """
-
-    def __init__(
-        self, session: ActiveSession, context: WorkerContext, opened: WorkerLeasing
-    ) -> None:
-        assert session.bus is not None
-        self._session = session
-        self._bus = session.bus
-        self._context = context
-        self._opened = opened
-        self._cv = threading.Condition()
-        self._queue = ShardQueue()
-        self._results: list[ShardResult] = []
-        self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
-        self._closed_at: float | None = None
-        self._left = False
-        if session.return_shards is not None:
-            session.return_shards()
-        session.open_leases += 1
-        self._subscription = self._subscribe()
-        self._bus.post(context.job, opened)
-        self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
-
-    def _subscribe(self) -> LogSubscription:
-        """Subscribe to the events that assign shards to workers, retrying while the broker is unavailable."""
-        deadline = time.monotonic() + BROKER_TIMEOUT
-        while True:
-            try:
-                return self._bus.follow(
-                    self._on_event, job=self._context.job, areas=("lease",), from_seq=0
-                )
-            except ControlPlaneUnreachable:
-                if self._session.leave_reason:
-                    raise Left(self._session.leave_reason) from None
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(_POLL_SECONDS)
-
-    def take(self) -> int | None:
-        """Wait for the next shard and return its number, or return None when all shards are finished.
-
-        Raises:
-            UsageError: If another worker opened a lease with this name and a different source.
-            ShardsFailed: If all shards are finished, and some have failed too often.
-            Left: If this worker was asked to leave.
-        """
-        requested_at = time.monotonic()
-        with self._cv:
-            while not self._session.leave_reason:
-                number = self._queue.begin(time.monotonic())
-                if number is not None:
-                    return number
-                if self._final_grant is not None:
-                    _check_final_grant(self._final_grant)
-                    return None
-                self._publish(self._queue.report(time.monotonic(), idle=True))
-                self._cv.wait(_POLL_SECONDS)
-                if time.monotonic() - requested_at > _REQUEST_TIMEOUT:
-                    requested_at = time.monotonic()
-                    self._queue.request_again()
-                    self._bus.post(self._context.job, self._opened)
-        raise Left(self._session.leave_reason)
-
-    def finish(self, value: bytes | None, failure: str) -> None:
-        """Finish the current shard, with its serialized result or the reason for its failure."""
-        with self._cv:
-            token, number = self._queue.finish(time.monotonic(), failure)
-            if value is not None:
-                self._results.append(ShardResult(number=number, token=token, value=value))
-            batch_is_full = sum(len(result.value) for result in self._results) > _RESULT_BATCH_BYTES
-            self._publish(self._queue.report(time.monotonic(), flush=batch_is_full))
-
-    def close(self) -> None:
-        """End the iteration over the lease.
-
-        Unfinished shards are released to other workers shortly afterwards.
-        """
-        self._session.open_leases -= 1
-        self._session.return_shards = self.leave
-        with self._cv:
-            self._closed_at = time.monotonic()
-            # Later failures of the script must not be attributed to a shard.
-            if self._final_grant is not None:
-                self._bus.post(self._context.job, msgspec.structs.replace(self._opened, over=True))
-            self._publish(self._queue.report(time.monotonic(), flush=True))
-        # Other workers repeat the shards whose reports are not stored in time.
-        with contextlib.suppress(ControlPlaneUnreachable):
-            self._bus.call(lambda _bus: self._subscription.stop(), _FLUSH_TIMEOUT)
-            self._bus.call(lambda bus: bus.flush(_FLUSH_TIMEOUT), _FLUSH_TIMEOUT)
-
-    def leave(self) -> None:
-        """Release this worker's unfinished shards, so that other workers can process them.
-
-        This is idempotent.
-        """
-        with self._cv:
-            if not self._left:
-                self._left = True
-                self._stop_timer()
-                self._publish(Report(), left=True)
-
-    def _publish(self, report: Report | None, *, left: bool = False) -> None:
-        if report is None:
-            return
-        context = self._context
-        lease = self._opened.lease
-        sender = {
-            "run": context.run,
-            "lease": lease,
-            "worker": context.worker,
-            "incarnation": context.incarnation,
-        }
-        results = tuple(self._results)
-        self._results = []
-        if results:
-            self._bus.post(context.job, ResultsPublished(results=results, **sender))  # type: ignore[arg-type]
-        event = ShardsReported(
-            results=len(results), left=left, **sender, **msgspec.structs.asdict(report)
-        )  # type: ignore[arg-type]
-        self._bus.post(context.job, event)
-
-    def _tick(self) -> None:
-        """Periodically report progress on leased shards, and release unfinished ones after the iteration ends.
-
-        The shards are returned after a delay. If the script has raised an exception, its failure
-        report must arrive first, so that the failure is attributed to the shard.
-        """
-        with self._cv:
-            if self._closed_at is None:
-                self._publish(self._queue.report(time.monotonic()))
-            elif time.monotonic() - self._closed_at > REPORT_INTERVAL:
-                self.leave()
-
-    def _on_event(self, received: Received) -> None:
-        event = received.event
-        context = self._context
-        if not isinstance(event, LeaseGranted) or event.run != context.run:
-            return
-        for grant in event.grants:
-            if (grant.lease, grant.worker, grant.incarnation) == (
-                self._opened.lease,
-                context.worker,
-                context.incarnation,
-            ):
-                with self._cv:
-                    if grant.shards:
-                        self._queue.add(event.token, grant.shards)
-                    else:
-                        self._final_grant = grant
-                    self._cv.notify()
-
-
-def _check_final_grant(last: Grant) -> None:
-    """Raise an error if the lease was rejected or if any of its shards exceeded the retry limit."""
-    if last.refused:
-        raise UsageError(
-            f"lease {last.lease!r} was opened with a different source: {last.refused}",
-            hint=(
-                "use a different lease name for each source, and sort sources whose order can "
-                "vary, such as directory listings"
-            ),
-        )
-    _raise_if_failed(
-        last.lease, {failed.number: failed.reason for failed in last.failed}, last.failed_count
-    )
-
-
-_RETRY_HINT = (
-    "run the same command with the same --job to retry only the failed shards; `reknit shards "
-    "show` lists them"
-)
-
-
-def _raise_if_failed(
-    lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT
-) -> None:
-    """Raise ``ShardsFailed`` if ``count`` is not 0.
-
-    ``failed`` has the reasons for some of those shards.
-    """
-    if count:
-        named = [f"shard {number}: {why}" for number, why in failed.items()][:_MAX_LISTED_SHARDS]
-        raise ShardsFailed(
-            f"{format_count(count, 'shard')} of lease {lease!r} exceeded the retry limit; all "
-            "other shards are done: " + "; ".join([*named, "…"] if count > len(named) else named),
-            hint=hint,
-        )
-
-
-class LeaseSession:
-    """The session of a process that uses leases but has not joined the ring.
-
-    ``reknit.join()`` replaces it.
-    """
-
-    has_ring = False
-
-    def __init__(self, context: WorkerContext) -> None:
-        self.context = context
-        self.leave_reason = ""
-        self.open_leases = 0
-        self.return_shards: Callable[[], None] | None = None
-        self.bus = BusThread(context.endpoint, context.worker)
-        self.bus.start(timeout=BROKER_TIMEOUT)
-
-    def report_failure(self, error: BaseException) -> None:
-        """Publish an event that reports an exception raised by the script."""
-        context = self.context
-        self.bus.post(
-            context.job, failure(error, worker=context.worker, incarnation=context.incarnation)
-        )
-
-    def drain(self, reason: str) -> None:
-        """Make this worker leave the job after its current shard.
-
-        This can be called from a signal handler.
-        """
-        self.leave_reason = reason or "the worker was drained"
-        if not self.open_leases:
-            raise Left(self.leave_reason)

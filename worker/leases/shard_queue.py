@@ -1,4 +1,4 @@
-"""Tracks the work items (shards) assigned to this worker and its unreported progress, without any I/O.
+"""Tracks the shards that are leased to this worker and its unreported progress, without I/O.
 
 If shards are quick to process, the worker prefetches a fraction of a second's worth and reports
 them in batches. If they are slow, it requests the next shard only after finishing the current one.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,11 +21,18 @@ PREFETCH_SECONDS = 0.4  # The amount of work to keep in the queue.
 MAX_REQUEST = 1024  # The maximum number of shards per request.
 REPORT_INTERVAL = 0.2  # The maximum time in seconds before a finished shard is reported.
 RETURN_AFTER = 1.0  # After this many seconds on one shard, the queued shards are returned.
-_SMOOTHING = 0.2
+_SMOOTHING = 0.2  # The weight of the latest shard in the mean duration.
+
+
+class LeasedShard(NamedTuple):
+    """A shard, and the fencing token under which it was leased to this worker."""
+
+    token: int
+    number: int
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A worker's progress on leased shards: which are done, failed or released, and how many more it requests."""
+    """The shards that a worker has finished, failed or released, and how many more it wants."""
 
     done: tuple[Taken, ...] = ()
     failed: tuple[FailedShard, ...] = ()
@@ -36,10 +44,10 @@ class ShardQueue:
     """Queues this worker's leased shards, and decides when to request, release and report them."""
 
     def __init__(self) -> None:
-        # The token and the number of the shard in progress.
-        self.current: tuple[int, int] | None = None
-        self._waiting: collections.deque[tuple[int, int]] = collections.deque()
-        self._done: list[tuple[int, int]] = []
+        # The shard in progress.
+        self.current: LeasedShard | None = None
+        self._waiting: collections.deque[LeasedShard] = collections.deque()
+        self._done: list[LeasedShard] = []
         self._failed: list[FailedShard] = []
         self._started_at = 0.0
         self._unreported_since = 0.0
@@ -48,8 +56,8 @@ class ShardQueue:
         self._request_pending = False
 
     def add(self, token: int, shards: Spans) -> None:
-        """Queue the shards that the shards service has leased to this worker under the given fencing token."""
-        self._waiting.extend((token, number) for number in ranges.numbers(shards))
+        """Queue the shards that were leased to this worker under a fencing token."""
+        self._waiting.extend(LeasedShard(token, number) for number in ranges.numbers(shards))
         self._request_pending = False
 
     def request_again(self) -> None:
@@ -62,27 +70,34 @@ class ShardQueue:
             return None
         self.current = self._waiting.popleft()
         self._started_at = now
-        return self.current[1]
+        return self.current.number
 
-    def finish(self, now: float, failure: str = "") -> tuple[int, int]:
+    def finish(self, now: float, failure: str = "") -> LeasedShard:
         """Finish the current shard, and return its fencing token and index.
 
         A nonempty ``failure`` marks it failed.
         """
         assert self.current is not None
-        (token, number) = self.current
+        shard = self.current
         self.current = None
+
         duration = now - self._started_at
-        self._mean_seconds += (duration - self._mean_seconds) * (
-            _SMOOTHING if self._mean_seconds else 1.0
-        )
-        if not (self._done or self._failed):
+        if self._mean_seconds:
+            self._mean_seconds += (duration - self._mean_seconds) * _SMOOTHING
+        else:
+            self._mean_seconds = duration
+
+        if not self._has_unreported:
             self._unreported_since = now
         if failure:
-            self._failed.append(FailedShard(number=number, reason=failure, token=token))
+            self._failed.append(FailedShard(number=shard.number, reason=failure, token=shard.token))
         else:
-            self._done.append((token, number))
-        return token, number
+            self._done.append(shard)
+        return shard
+
+    @property
+    def _has_unreported(self) -> bool:
+        return bool(self._done or self._failed)
 
     def report(self, now: float, *, idle: bool = False, flush: bool = False) -> Report | None:
         """Return a report of this worker's progress on its shards, or None if no report is due yet.
@@ -92,18 +107,21 @@ class ShardQueue:
             idle: Whether the worker has nothing to process.
             flush: Whether to report all progress immediately, without requesting more shards.
         """
-        want = 0 if self._request_pending or flush else self._request_size(idle=idle)
+        want = 0
+        if not (self._request_pending or flush):
+            want = self._request_size(idle=idle)
+
         returned: tuple[Taken, ...] = ()
-        if self.current and self._waiting and now - self._started_at > RETURN_AFTER:
+        if self.current is not None and now - self._started_at > RETURN_AFTER:
             returned = _by_token(self._waiting)
             self._waiting.clear()
-        unreported = bool(self._done or self._failed)
-        if not (
-            want
-            or returned
-            or (unreported and (idle or flush or now - self._unreported_since >= REPORT_INTERVAL))
-        ):
+
+        is_due = False
+        if self._has_unreported:
+            is_due = idle or flush or now - self._unreported_since >= REPORT_INTERVAL
+        if not (want or returned or is_due):
             return None
+
         report = Report(_by_token(self._done), tuple(self._failed), returned, want)
         self._done.clear()
         self._failed.clear()
@@ -113,22 +131,21 @@ class ShardQueue:
 
     def _request_size(self, *, idle: bool) -> int:
         """Return the number of shards to request now."""
-        target = (
-            min(MAX_REQUEST, int(PREFETCH_SECONDS / self._mean_seconds))
-            if self._mean_seconds
-            else 0
-        )
+        target = 0
+        if self._mean_seconds:
+            target = min(MAX_REQUEST, int(PREFETCH_SECONDS / self._mean_seconds))
         if idle:
             return max(1, target)
+
         # Request nothing during a shard. It may be a long one, which the mean does not reflect yet.
-        return (
-            target - len(self._waiting)
-            if not self.current and 2 * len(self._waiting) <= target
-            else 0
-        )
+        if self.current is not None:
+            return 0
+        if 2 * len(self._waiting) > target:
+            return 0
+        return target - len(self._waiting)
 
 
-def _by_token(shards: Iterable[tuple[int, int]]) -> tuple[Taken, ...]:
+def _by_token(shards: Iterable[LeasedShard]) -> tuple[Taken, ...]:
     by_token: dict[int, list[int]] = {}
     for token, number in shards:
         by_token.setdefault(token, []).append(number)

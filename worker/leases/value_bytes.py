@@ -1,4 +1,4 @@
-"""Converts a user value (tensors, arrays, numbers, strings and containers) to bytes and back, without pickle."""
+"""Serializes tensors, arrays, numbers, strings and containers without pickle."""
 
 from __future__ import annotations
 
@@ -17,22 +17,23 @@ from reknit.checkpoint.formats.non_tensor_codec import (
 )
 
 
-def to_bytes(value: Any, what: str) -> bytes:
+def to_bytes(value: Any, description: str) -> bytes:
     """Serialize ``value``.
 
-    If a part is not serializable, raise a `StateError` that names it relative to ``what``.
+    Raises:
+        StateError: If a part is not serializable. The message names it relative to ``description``.
     """
     tensors: list[Any] = []
 
-    def take(tensor: torch.Tensor, path: str) -> int:
+    def store_tensor(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
         flat = tensor.detach().cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
-        tensors.append(
-            [dtype_name(tensor.dtype), list(tensor.shape), flat.view(torch.uint8).numpy().tobytes()]
-        )
+        raw = flat.view(torch.uint8).numpy().tobytes()
+        tensors.append([dtype_name(tensor.dtype), list(tensor.shape), raw])
         return len(tensors) - 1
 
-    return msgpack_codec.pack([Encoder(take).encode(value, what), tensors])
+    encoded = Encoder(store_tensor).encode(value, description)
+    return msgpack_codec.pack([encoded, tensors])
 
 
 @parsing("a value")
@@ -41,18 +42,15 @@ def from_bytes(data: bytes) -> Any:
 
     Raise `WireError` if ``data`` is invalid.
     """
-    coded, tensors = msgpack_codec.unpack(data)
+    encoded, tensors = msgpack_codec.unpack(data)
 
-    def fresh(number: int) -> torch.Tensor:
+    def load_tensor(number: int) -> torch.Tensor:
         dtype, shape, raw = tensors[number]
         # Allow one reference each, so that a crafted message cannot exhaust the memory.
         tensors[number] = None
         if not raw:
             return torch.empty(0, dtype=parse_dtype(dtype), device="cpu").reshape(shape)
-        return (
-            torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8)
-            .view(parse_dtype(dtype))
-            .reshape(shape)
-        )
+        flat = torch.frombuffer(bytearray(memoryview(raw)), dtype=torch.uint8)
+        return flat.view(parse_dtype(dtype)).reshape(shape)
 
-    return decode(coded, fresh)
+    return decode(encoded, load_tensor)

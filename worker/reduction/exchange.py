@@ -4,7 +4,8 @@
     transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
     transfer.upload(chunk, terms)                       # For each chunk, in order.
     transfer.wait(chunk)
-    failed = exchange.agree(slots, workload, transfer.failed)   # Unless `exchange.confirm` returns True.
+    if not exchange.confirm(transfer.failed, workload):
+        failed = exchange.agree(slots, workload, transfer.failed)
 
 The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without
 any.
@@ -95,20 +96,20 @@ class Transfer:
     def begin(
         self,
         connection: ServerConnection,
-        described: Round,
+        round_spec: Round,
         chunks: Sequence[Chunk],
         result: Buffer,
         window: int,
     ) -> None:
         """Start the round of one server. See `plan.window` for the last argument."""
-        into = [
-            result[chunk.start : chunk.end if self.role.downloads else chunk.start].data
-            for chunk in chunks
-        ]
-        before = connection.begin(described, into)
-        self._places |= {
-            chunk: _Place(connection, n, before + n, window) for n, chunk in enumerate(chunks)
-        }
+        if self.role.downloads:
+            into = [result[chunk.start : chunk.end].data for chunk in chunks]
+        else:
+            into = [result[:0].data for _ in chunks]
+
+        before = connection.begin(round_spec, into)
+        for index, chunk in enumerate(chunks):
+            self._places[chunk] = _Place(connection, index, before + index, window)
 
     def upload(self, chunk: Chunk, terms: Sequence[Buffer]) -> None:
         """Queue this worker's terms of a chunk, one for each of `role.uploads`.
@@ -129,9 +130,11 @@ class Transfer:
         assert self.role.downloads
         connection, _, before, _ = self._places[chunk]
         connection.awaited = before + 1
-        if not self._monitor.wait_until(
-            lambda: connection.received > before or connection.closed.is_set(), timeout
-        ):
+
+        def is_settled() -> bool:
+            return connection.received > before or connection.closed.is_set()
+
+        if not self._monitor.wait_until(is_settled, timeout):
             connection.close()
         if connection.received <= before:
             self.failed.add(self._servers[chunk])
@@ -161,13 +164,15 @@ class ServerExchange:
         self._pool = pool
         self._report = report
         self._automatic = context.reduction == "auto"
-        self._group: tuple[Peers, LinkMonitor] | None = None
+        self._peers: Peers | None = None
+        self._monitor: LinkMonitor | None = None
         self._offers: Sequence[Offer] = ()
-        self._workload = Workload(0, 1, in_ring=False)
+        self._workload = Workload(gradient_bytes=0, block_size=1, in_ring=False)
         # This worker's connections to the servers that all workers could use at the latest
-        # agreement.
+        # agreement, or None if an agreement is due regardless of the connections.
         self._agreed: dict[str, ServerConnection] | None = {} if self._automatic else None
         self._measured: dict[str, Measurement] = {}
+        # The selected and the available servers in the latest report.
         self._reported: tuple[frozenset[str], frozenset[str]] | None = None
         self._transfers = 0
         self._in_flight = False
@@ -177,9 +182,10 @@ class ServerExchange:
 
         `monitor` ends all waits for servers if that group breaks.
         """
-        if self._group is not None:
-            self._group[1].close()
-        self._group = (peers, monitor)
+        if self._monitor is not None:
+            self._monitor.close()
+        self._peers = peers
+        self._monitor = monitor
         self._pool.wake = monitor.wake
         self.shares = {}
         self._transfers = 0
@@ -202,7 +208,7 @@ class ServerExchange:
     def agree(
         self, slots: range, workload: Workload, failed: Collection[str] = ()
     ) -> frozenset[str]:
-        """Update `shares` together with all other workers, and return the servers that have failed for any of them.
+        """Update `shares` on all workers, and return the servers that failed for any of them.
 
         Args:
             slots: The slots that this worker owns.
@@ -210,30 +216,35 @@ class ServerExchange:
             failed: The servers that have failed for this worker. They are not used before the next
                 agreement.
         """
-        assert self._group is not None
+        assert self._peers is not None
         context = self._context
         draining = self._pool.draining()
         connections = self._pool.usable()
-        servers = {name: Connected(one.id, one.host) for name, one in connections.items()}
+        servers = {
+            name: Connected(connection.id, connection.host)
+            for name, connection in connections.items()
+        }
         offer = Offer(
-            context.node,
-            context.host,
-            slots.start,
-            slots.stop,
-            servers,
-            self._measured,
-            frozenset(failed),
+            node=context.node,
+            host=context.host,
+            first=slots.start,
+            end=slots.stop,
+            servers=servers,
+            measured=self._measured,
+            failed=frozenset(failed),
         )
-        self._offers = self._group[0].all_gather(offer, Offer)
+        self._offers = self._peers.all_gather(offer, Offer)
         self._workload = workload
         self.slots = slots
+
         # Closing a connection earlier could abort a round whose sums another worker is still
         # receiving.
         self._in_flight = False
-        failed_anywhere = frozenset[str]().union(*(offer.failed for offer in self._offers))
+        failed_anywhere = plan.failed_servers(self._offers)
         self._pool.disconnect(failed_anywhere)
         for connection in draining:
             connection.close()
+
         self._agreed = {name: connections[name] for name in plan.common_servers(self._offers)}
         self._measured = plan.merge_measurements(self._offers)
         choice = self._choose(list(self._agreed))
@@ -242,21 +253,20 @@ class ServerExchange:
         return failed_anywhere
 
     def confirm(self, failed: Collection[str], workload: Workload) -> bool:
-        """Return whether no server has `failed` for any worker, and the latest agreement is still valid.
+        """Return whether no server has failed for any worker, and the agreement is still valid.
 
         All workers call this together. If it returns True, they can omit `agree`, whose messages
         are much larger.
         """
-        assert self._group is not None
-        is_unchanged = self._group[0].is_true_on_all(not failed and not self.is_outdated)
+        assert self._peers is not None
+        is_unchanged = self._peers.is_true_on_all(not failed and not self.is_outdated)
         self._in_flight = False
         return is_unchanged and workload == self._workload
 
     def split(self, shape: Shape) -> list[Chunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        size = plan.chunk_size(
-            shape.gradient_bytes, [self._measured[server].rate for server in self.shares]
-        )
+        rates = [self._measured[server].rate for server in self.shares]
+        size = plan.chunk_size(shape.gradient_bytes, rates)
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
     def start(self, chunks: Sequence[Chunk], blocks: Blocks, result: Buffer) -> Transfer:
@@ -276,8 +286,8 @@ class ServerExchange:
     def close(self) -> None:
         """Close all connections."""
         self._pool.close()
-        if self._group is not None:
-            self._group[1].close()
+        if self._monitor is not None:
+            self._monitor.close()
 
     def _start(
         self,
@@ -289,45 +299,56 @@ class ServerExchange:
         *,
         probe: bool = False,
     ) -> Transfer:
-        assert self._group is not None
+        assert self._peers is not None
         assert self._agreed is not None
-        peers, monitor = self._group
+        assert self._monitor is not None
         self._transfers += 1
         self._in_flight = True
-        role = roles[peers.rank]
-        transfer = Transfer(
-            chunks, plan.assign(len(chunks), shares), role, self._transfers, monitor
-        )
-        for server in shares if role.uploads or role.downloads else ():
-            if not (share := transfer.chunks_of({server})):
+        role = roles[self._peers.rank]
+        servers = plan.assign(len(chunks), shares)
+        transfer = Transfer(chunks, servers, role, self._transfers, self._monitor)
+        if not (role.uploads or role.downloads):
+            return transfer
+
+        for server in shares:
+            share = transfer.chunks_of({server})
+            if not share:
                 continue
-            workers = [
-                (offer.servers[server].id, role)
-                for offer, role in zip(self._offers, roles, strict=True)
-            ]
-            described = Round(
+
+            terms, receivers = self._participants(server, roles)
+            round_spec = Round(
                 number=self._transfers,
                 block_size=block_size,
-                terms=tuple(
-                    Term(key, slots.start, slots.stop)
-                    for key, role in workers
-                    for slots in role.uploads
-                ),
-                receivers=tuple(key for key, role in workers if role.downloads),
+                terms=tuple(terms),
+                receivers=tuple(receivers),
                 chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
                 probe=probe,
             )
             window = plan.window(max(chunk.nbytes for chunk in share), self._measured.get(server))
-            transfer.begin(self._agreed[server], described, share, result, window)
+            transfer.begin(self._agreed[server], round_spec, share, result, window)
         return transfer
 
-    # ------------------------------------------------------------------------------------------------------ The choice
+    def _participants(self, server: str, roles: Sequence[Role]) -> tuple[list[Term], list[int]]:
+        """Return the terms that a server adds, and the connections that receive its sums."""
+        terms = []
+        receivers = []
+        for offer, role in zip(self._offers, roles, strict=True):
+            connection_id = offer.servers[server].id
+            terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
+            if role.downloads:
+                receivers.append(connection_id)
+        return terms, receivers
+
+    # ----------------------------------------------------------------------------------- The choice
 
     def _choose(self, servers: Sequence[str]) -> Choice:
-        found = plan.candidates(self._offers, servers, automatic=self._automatic)
-        if isinstance(found, Choice):
-            return found
-        rates = {name: self._rate(name) for name in ([LINKS, *found] if self._automatic else found)}
+        candidates = plan.candidates(self._offers, servers, automatic=self._automatic)
+        if isinstance(candidates, Choice):
+            return candidates
+
+        if self._automatic:
+            candidates = [LINKS, *candidates]
+        rates = {name: self._rate(name) for name in candidates}
         return plan.choose(self._offers, self._workload, rates, automatic=self._automatic)
 
     def _rate(self, name: str) -> float:
@@ -353,25 +374,30 @@ class ServerExchange:
         return self._measured[name].rate
 
     def _measure(self, probe: Callable[[int], bool]) -> float:
-        """Return the bytes per second that the slowest worker achieves in a probe, or 0 if the probe fails."""
-        assert self._group is not None
-        peers = self._group[0]
+        """Return the slowest worker's bytes per second in a probe, or 0 if the probe fails."""
+        assert self._peers is not None
+        peers = self._peers
 
         def timed(size: int) -> float:
             start = time.monotonic()
-            seconds = time.monotonic() - start if probe(size) else math.inf
+            succeeded = probe(size)
+            seconds = time.monotonic() - start if succeeded else math.inf
             return float(max(peers.all_gather(seconds, float)))
 
         for size in _PROBE_BYTES:
-            if (seconds := timed(size)) >= _PROBE_SECONDS:
+            seconds = timed(size)
+            if seconds >= _PROBE_SECONDS:
                 break
+        if math.isinf(seconds):
+            return 0.0
+
         # The first attempt includes TCP's slow start, and a single one may be delayed by other
         # work.
-        return size / min(seconds, timed(size)) if seconds < math.inf else 0.0
+        return size / min(seconds, timed(size))
 
     def _probe_links(self, size: int) -> bool:
-        assert self._group is not None
-        self._group[0].rotate(size)
+        assert self._peers is not None
+        self._peers.rotate(size)
         return True
 
     def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
@@ -379,20 +405,23 @@ class ServerExchange:
 
         They are both the terms and the sums.
         """
-        chunks = Shape((Section("f4", 0, size),)).chunks(plan.chunk_size(size, [math.inf]))
-        transfer = self._start(
-            chunks, {server: 1.0}, plan.probe_roles(self._offers), 1, zeros, probe=True
-        )
+        shape = Shape((Section("f4", 0, size),))
+        chunks = shape.chunks(plan.chunk_size(size, [math.inf]))
+        roles = plan.probe_roles(self._offers)
+        transfer = self._start(chunks, {server: 1.0}, roles, block_size=1, result=zeros, probe=True)
         for chunk in chunks:
             transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
-        return not transfer.role.downloads or all(transfer.wait(chunk) for chunk in chunks)
+        if not transfer.role.downloads:
+            return True
+        return all(transfer.wait(chunk) for chunk in chunks)
 
     def _publish(self, choice: Choice, available: frozenset[str]) -> None:
-        assert self._group is not None
+        assert self._peers is not None
         previous = self._reported
         self._reported = (frozenset(choice.shares), available)
-        if previous == self._reported or self._group[0].rank != 0:
+        if previous == self._reported or self._peers.rank != 0:
             return
+
         bandwidth = {
             name: self._measured[name].rate for name in sorted(available) if name in self._measured
         }

@@ -1,4 +1,4 @@
-"""The layout of the flat gradient buffer that is all-reduced in each step, and operations on such buffers.
+"""The layout of the flat gradient buffer that is all-reduced in each step.
 
 A buffer has one section per dtype for the gradients, followed by the *trailer*: the sections for
 module buffers, counts and the loss. It is sent in chunks, and its schema lists the tensors that it
@@ -43,7 +43,7 @@ class Section(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Chunk:
-    """A byte range of the flat gradient buffer that has a single dtype and is sent as one message."""
+    """A byte range of the flat gradient buffer that has one dtype and is sent as one message."""
 
     dtype: Dtype
     start: int
@@ -75,9 +75,11 @@ class Shape:
         """The size in bytes of the gradient sections, which is also the offset of the trailer."""
         return max((section.end for section in self.sections if section.gradients), default=0)
 
-    def chunks(self, size: int = 0) -> tuple[Chunk, ...]:
-        """Split the buffer into chunks of at most `size` bytes (a multiple of 8, chosen automatically if 0)."""
-        return _split(self.sections, size or (PIECE if self.nbytes < LARGE else LARGE_PIECE))
+    def chunks(self, size: int | None = None) -> tuple[Chunk, ...]:
+        """Split the buffer into chunks of at most `size` bytes, which must be a multiple of 8."""
+        if size is None:
+            size = PIECE if self.nbytes < LARGE else LARGE_PIECE
+        return _split(self.sections, size)
 
     def ring_chunks(self, workers: int) -> tuple[Chunk, ...]:
         """Split the buffer for a ring all-reduce.
@@ -85,34 +87,42 @@ class Shape:
         A small ring needs fewer chunks to keep all of its links busy.
         """
         transfers = 2 * max(1, workers - 1)  # The number of links that each chunk crosses.
-        return self.chunks(LARGE_PIECE if self.nbytes >= 2 * transfers * LARGE_PIECE else 0)
+        if self.nbytes >= 2 * transfers * LARGE_PIECE:
+            return self.chunks(LARGE_PIECE)
+        return self.chunks()
 
     def matches(self, other: Shape) -> bool:
         """Return whether two buffer layouts place the same tensors at the same offsets."""
-        return self is other or (self.sections == other.sections and self.schema == other.schema)
+        if self is other:
+            return True
+        return self.sections == other.sections and self.schema == other.schema
 
     def encode(self) -> bytes:
         """Serialize this buffer layout for transmission to other workers."""
-        return msgpack_codec.pack(
-            [[[s.dtype, s.start, s.end, s.gradients] for s in self.sections], self.schema]
-        )
+        rows = [
+            [section.dtype, section.start, section.end, section.gradients]
+            for section in self.sections
+        ]
+        return msgpack_codec.pack([rows, self.schema])
 
     @staticmethod
     def decode(data: bytes) -> Shape:
         """Deserialize a gradient buffer layout. Raises `WireError` if the data is invalid."""
         try:
-            sections, schema = msgpack_codec.unpack(data)
-            shape = Shape(
-                tuple(Section(_DTYPES[d], int(a), int(b), bool(g)) for d, a, b, g in sections),
-                b"" + schema,
+            rows, schema = msgpack_codec.unpack(data)
+            sections = tuple(
+                Section(_DTYPES[dtype], int(start), int(end), bool(gradients))
+                for dtype, start, end, gradients in rows
             )
+            shape = Shape(sections, b"" + schema)  # Unlike `bytes`, this rejects an integer.
         except MALFORMED as error:
             raise WireError(f"invalid gradient buffer layout: {error}") from error
-        ends = [0, *(s.end for s in shape.sections)]
-        if any(
-            s.start != end or s.end < s.start for s, end in zip(shape.sections, ends, strict=False)
-        ):
-            raise WireError("the gradient buffer layout has gaps")
+
+        offset = 0
+        for section in sections:
+            if section.start != offset or section.end < section.start:
+                raise WireError("the gradient buffer layout has gaps")
+            offset = section.end
         return shape
 
     def empty(self) -> Buffer:
@@ -133,9 +143,9 @@ class Shape:
 @functools.lru_cache(maxsize=4)
 def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
     return tuple(
-        Chunk(s.dtype, at, min(at + size, s.end))
-        for s in sections
-        for at in range(s.start, s.end, size)
+        Chunk(section.dtype, offset, min(offset + size, section.end))
+        for section in sections
+        for offset in range(section.start, section.end, size)
     )
 
 
@@ -168,10 +178,9 @@ class TensorSpec:
 
 
 def pack_schema(items: Sequence[TensorSpec]) -> bytes:
-    """Serialize the descriptions of the tensors in a flat gradient buffer, given in layout order."""
-    return zlib.compress(
-        msgpack_codec.pack([[i.name, i.dtype, list(i.shape), i.role] for i in items]), 1
-    )
+    """Serialize the descriptions of a gradient buffer's tensors, given in layout order."""
+    rows = [[item.name, item.dtype, list(item.shape), item.role] for item in items]
+    return zlib.compress(msgpack_codec.pack(rows), level=1)
 
 
 def unpack_schema(data: bytes) -> tuple[TensorSpec, ...]:
@@ -179,36 +188,47 @@ def unpack_schema(data: bytes) -> tuple[TensorSpec, ...]:
 
     Raises `WireError` if the data is invalid.
     """
+    if not data:
+        return ()
+
     try:
-        plain = msgpack_codec.unpack(msgpack_codec.inflate(data)) if data else []
-        return tuple(TensorSpec(str(n), str(d), tuple(map(int, s)), str(h)) for n, d, s, h in plain)
+        rows = msgpack_codec.unpack(msgpack_codec.inflate(data))
+        return tuple(
+            TensorSpec(str(name), str(dtype), tuple(map(int, shape)), str(role))
+            for name, dtype, shape, role in rows
+        )
     except MALFORMED as error:
         raise WireError(f"invalid gradient buffer schema: {error}") from error
 
 
-def schema_difference(here: bytes, there: bytes) -> str:
-    """Describe the first difference between the tensors in two gradient buffers, or return "" if there is none."""
-    ours, theirs = ({item.name: item for item in unpack_schema(data)} for data in (here, there))
-    for name in sorted({*ours, *theirs}):
-        mine = ours.get(name)
-        other = theirs.get(name)
-        if mine == other:
-            continue
-        if mine is None or other is None:
-            item, route = (
-                (other, "by the other workers but not by this one")
-                if mine is None
-                else (mine, "by this worker but not by the other workers")
+def schema_difference(local_schema: bytes, peer_schema: bytes) -> str:
+    """Describe the first difference between two schemas, or return "" if there is none."""
+    if local_schema == peer_schema:
+        return ""
+
+    local = {tensor.name: tensor for tensor in unpack_schema(local_schema)}
+    peer = {tensor.name: tensor for tensor in unpack_schema(peer_schema)}
+    for name in sorted(local.keys() | peer.keys()):
+        if name not in local:
+            return f"{_describe_role(peer[name])} by the other workers but not by this one"
+        if name not in peer:
+            return f"{_describe_role(local[name])} by this worker but not by the other workers"
+        if local[name] != peer[name]:
+            return (
+                f"{name} is {local[name].description} on this worker, but "
+                f"{peer[name].description} on the peer"
             )
-            assert item is not None
-            doing = "is trained" if item.role == GRADIENT else "is kept as a buffer"
-            return f"{name} {doing} {route}"
-        return f"{name} is {mine.description} on this worker, but {other.description} on the peer"
-    return "" if here == there else "the order of the tensors differs"
+    return "the order of the tensors differs"
+
+
+def _describe_role(tensor: TensorSpec) -> str:
+    if tensor.role == GRADIENT:
+        return f"{tensor.name} is trained"
+    return f"{tensor.name} is kept as a buffer"
 
 
 class SchemaMismatch(ReknitError):
-    """Raised when this worker's gradient buffer contains different tensors than those of the other workers."""
+    """Raised when the workers' gradient buffers contain different tensors."""
 
     def __init__(self, step: int, own: bytes, other: bytes) -> None:
         super().__init__(

@@ -7,6 +7,7 @@ membership has changed. Both can be detected because they close a ring connectio
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import threading
@@ -24,7 +25,7 @@ _POLL_INTERVAL = 0.05
 
 
 class LinkMonitor:
-    """Waits for a condition or a blocking call, unless a ring connection closes or the membership changes."""
+    """Waits for a condition or a call, unless a ring link closes or the membership changes."""
 
     def __init__(
         self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]
@@ -64,43 +65,43 @@ class LinkMonitor:
         The thread is abandoned if a link closes, the membership changes, or `seconds` elapse
         (`TimeoutError`). If the call returns after that, `on_late_result` receives its result.
         """
-        done: Future[T] = Future()
+        future: Future[T] = Future()
 
         def run() -> None:
             try:
-                done.set_result(call())
+                future.set_result(call())
             except BaseException as error:  # noqa: BLE001 - The waiting thread raises it.
-                done.set_exception(error)
+                future.set_exception(error)
             self.wake()
+
+        def pass_late_result(future: Future[T]) -> None:
+            if future.exception() is None:
+                on_late_result(future.result())
 
         threading.Thread(target=run, name="beside-links", daemon=True).start()
         try:
-            if not self.wait_until(done.done, seconds):
+            if not self.wait_until(future.done, seconds):
                 raise TimeoutError(f"timed out after {seconds:g} s")
         except BaseException:
-            done.add_done_callback(
-                lambda done: None if done.exception() else on_late_result(done.result())
-            )
+            future.add_done_callback(pass_late_result)
             raise
-        return done.result()
+        return future.result()
 
     def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
         """Wait until `condition` is true, or return False after `seconds`.
 
         Raises an error if the ring breaks.
         """
-        deadline = None if seconds is None else time.monotonic() + seconds
+        deadline = math.inf if seconds is None else time.monotonic() + seconds
         while not condition():
             if self._interrupted():
                 raise MembershipChangedError("the membership changed during the all-reduce")
-            left = (
-                _POLL_INTERVAL
-                if deadline is None
-                else min(_POLL_INTERVAL, deadline - time.monotonic())
-            )
-            if left <= 0:
+            timeout = min(_POLL_INTERVAL, deadline - time.monotonic())
+            if timeout <= 0:
                 return False
-            for descriptor, _ in self._poll.poll(max(1, round(left * 1000))):
+
+            milliseconds = max(1, round(timeout * 1000))
+            for descriptor, _ in self._poll.poll(milliseconds):
                 if descriptor == self._eventfd:
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(self._eventfd)

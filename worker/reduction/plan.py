@@ -1,4 +1,4 @@
-"""Decides whether the workers use reduction servers, and what each worker and each server then does.
+"""Decides whether the workers use reduction servers, and what each worker and server does.
 
 All functions are pure. Every worker calls them with the same offers, so all workers get the same
 plan.
@@ -28,7 +28,8 @@ servers.
 _MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
 # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
 _CHUNKS_PER_SERVER = 32
-_MIN_CHUNK, _MAX_CHUNK = 64 << 10, 256 << 10  # Smaller chunks cost too much CPU time.
+_MIN_CHUNK = 64 << 10  # Smaller chunks cost too much CPU time.
+_MAX_CHUNK = 256 << 10
 # The longest time for which a chunk should occupy the link of the fastest server.
 _CHUNK_SECONDS = 0.002
 # A slow link carries few chunks per second, so small ones cost little CPU time there.
@@ -55,7 +56,7 @@ class Measurement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """What one worker tells all others before they plan an all-reduce."""
+    """The information that each worker shares before the workers plan an all-reduce."""
 
     node: str
     host: str
@@ -108,12 +109,11 @@ def roles(offers: Sequence[Offer], blocks: Blocks, *, in_ring: bool) -> list[Rol
     allows. Each term is uploaded by the owner of its last slot. The first of these workers
     downloads the sums for all of them.
     """
-    groups = [list(group) for _, group in itertools.groupby(offers, lambda offer: offer.node)]
-    return [
-        role
-        for group in (groups if in_ring else [[o] for o in offers])
-        for role in _roles_on_node(group, blocks)
-    ]
+    if in_ring:
+        groups = [list(group) for _, group in itertools.groupby(offers, lambda offer: offer.node)]
+    else:
+        groups = [[offer] for offer in offers]
+    return [role for group in groups for role in _roles_on_node(group, blocks)]
 
 
 def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
@@ -121,18 +121,17 @@ def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
 
     def unfinished_at(slot: int) -> tuple[range, ...]:
         """Return the partial sums of the term that contains both `slot` and the slot before it."""
-        return next(
-            (
-                blocks.split(range(term.start, slot))
-                for term in terms
-                if term.start < slot < term.stop
-            ),
-            (),
-        )
+        for term in terms:
+            if term.start < slot < term.stop:
+                return blocks.split(range(term.start, slot))
+        return ()
+
+    def finished_by(offer: Offer) -> tuple[range, ...]:
+        return tuple(term for term in terms if offer.first < term.stop <= offer.end)
 
     return [
         Role(
-            uploads=tuple(term for term in terms if offer.first < term.stop <= offer.end),
+            uploads=finished_by(offer),
             incoming=unfinished_at(offer.first),
             outgoing=unfinished_at(offer.end),
             downloads=number == 0,
@@ -143,38 +142,46 @@ def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
 
 
 def probe_roles(offers: Sequence[Offer]) -> list[Role]:
-    """Return the roles in a bandwidth probe, in which one worker of each node uploads and downloads one term."""
+    """Return the roles in a bandwidth probe, in which one worker per node transfers one term."""
     nodes: set[str] = set()
-    found = []
+    assigned = []
     for offer in offers:
-        is_first = offer.node not in nodes
-        found.append(
-            Role(uploads=(range(len(nodes), len(nodes) + 1),), downloads=True)
-            if is_first
-            else Role()
-        )
-        nodes.add(offer.node)
-    return found
+        if offer.node in nodes:
+            assigned.append(Role())
+        else:
+            term = range(len(nodes), len(nodes) + 1)
+            assigned.append(Role(uploads=(term,), downloads=True))
+            nodes.add(offer.node)
+    return assigned
+
+
+def failed_servers(offers: Sequence[Offer]) -> frozenset[str]:
+    """Return the servers that have failed for any worker."""
+    return frozenset(server for offer in offers for server in offer.failed)
 
 
 def common_servers(offers: Sequence[Offer]) -> list[str]:
-    """Return the servers that all workers are connected to and that have not failed, in alphabetical order."""
-    failed = frozenset().union(*(offer.failed for offer in offers))
-    return sorted(
-        name for name in offers[0].servers.keys() - failed if all(name in o.servers for o in offers)
-    )
+    """Return the sorted names of the working servers that all workers are connected to."""
+    common = set(offers[0].servers)
+    for offer in offers:
+        common.intersection_update(offer.servers)
+    return sorted(common - failed_servers(offers))
 
 
 def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
-    """Return the measurements of all workers, unless the job has grown or the server has moved since they were made."""
+    """Return the measurements of all workers that are still valid.
+
+    A measurement expires when the job grows or when the server moves to another host.
+    """
     nodes = count_nodes(offers)
     servers = offers[0].servers
-    return {
-        name: one
-        for offer in reversed(offers)
-        for name, one in offer.measured.items()
-        if one.nodes >= nodes and (name not in servers or servers[name].host == one.host)
-    }
+    merged = {}
+    for offer in reversed(offers):  # The first worker's measurement takes precedence.
+        for name, measurement in offer.measured.items():
+            has_moved = name in servers and servers[name].host != measurement.host
+            if measurement.nodes >= nodes and not has_moved:
+                merged[name] = measurement
+    return merged
 
 
 def count_nodes(offers: Sequence[Offer]) -> int:
@@ -185,7 +192,7 @@ def count_nodes(offers: Sequence[Offer]) -> int:
 def candidates(
     offers: Sequence[Offer], servers: Sequence[str], *, automatic: bool
 ) -> list[str] | Choice:
-    """Return the servers whose bandwidth is worth measuring, or else the choice to use none of them."""
+    """Return the servers whose bandwidth is worth measuring, or else the choice to use none."""
     if not servers:
         return Choice({}, "no reduction server is connected to all workers")
     if len(offers) == 1:
@@ -196,9 +203,12 @@ def candidates(
         return Choice(
             {}, "all workers are on one node, so their gradients do not cross the network"
         )
+
     hosts = {offer.host for offer in offers}
     separate = [name for name in servers if offers[0].servers[name].host not in hosts]
-    return separate or Choice(
+    if separate:
+        return separate
+    return Choice(
         {}, "the reduction servers run on the workers' machines, so they add no bandwidth"
     )
 
@@ -206,7 +216,7 @@ def candidates(
 def choose(
     offers: Sequence[Offer], workload: Workload, rates: Mapping[str, float], *, automatic: bool
 ) -> Choice:
-    """Divide the chunks among the servers, unless the choice is automatic and the servers would not be faster.
+    """Divide the chunks among the servers. An automatic choice uses them only if that is faster.
 
     Args:
         rates: The bandwidth of each candidate in bytes per second, or 0 if its probe has failed. An
@@ -217,6 +227,7 @@ def choose(
     }
     if not hosts:
         return Choice({}, "no reduction server has completed its bandwidth probe")
+
     # The servers are measured one at a time, but those on one machine share its network interface.
     neighbors = collections.Counter(hosts.values())
     weights = {name: rates[name] / neighbors[host] for name, host in hosts.items()}
@@ -224,6 +235,7 @@ def choose(
     shares = {name: weight / total for name, weight in weights.items()}
     if not automatic:
         return Choice(shares, "--reduction servers was given")
+
     with_servers = _seconds_with_servers(offers, workload, rates[LINKS], total)
     without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
     reason = (
@@ -231,7 +243,9 @@ def choose(
         f"{format_count(len(shares), 'server')} ({format_bandwidth(total)} in total) and "
         f"{1e3 * without:.0f} ms without ({format_bandwidth(rates[LINKS])} per node)"
     )
-    return Choice(shares if with_servers * _MIN_SPEEDUP < without else {}, reason)
+    if with_servers * _MIN_SPEEDUP < without:
+        return Choice(shares, reason)
+    return Choice({}, reason)
 
 
 def _seconds_with_servers(
@@ -242,16 +256,17 @@ def _seconds_with_servers(
     blocks = Blocks(workload.block_size, max(offer.end for offer in offers))
     for offer, role in zip(offers, roles(offers, blocks, in_ring=workload.in_ring), strict=True):
         uploads[offer.node] += len(role.uploads)
-        downloads[offer.node] += role.downloads
+        if role.downloads:
+            downloads[offer.node] += 1
+
     busiest_node = max(*uploads.values(), *downloads.values())
     all_nodes = max(uploads.total(), downloads.total())
-    return workload.gradient_bytes * max(
-        busiest_node / node_rate, all_nodes / server_rate
-    ) + _LATENCY * len(offers)
+    seconds_per_byte = max(busiest_node / node_rate, all_nodes / server_rate)
+    return workload.gradient_bytes * seconds_per_byte + _LATENCY * len(offers)
 
 
 def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
-    """Return how many times the size of the gradients the busiest node sends if the workers add them themselves."""
+    """Return the busiest node's traffic without servers, as a multiple of the gradients' size."""
     size = len(offers)
     if workload.in_ring:
         return 1 if size == 2 else 2
@@ -270,11 +285,12 @@ def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
     """
     wanted = max(gradient_bytes // (_CHUNKS_PER_SERVER * len(rates)), _MIN_CHUNK)
     limit = max(_CHUNK_SECONDS * max(rates), _MIN_SLOW_CHUNK)
-    return 1 << (int(min(wanted, limit, _MAX_CHUNK)).bit_length() - 1)
+    size = int(min(wanted, limit, _MAX_CHUNK))
+    return 1 << (size.bit_length() - 1)
 
 
 def window(chunk_bytes: int, measured: Measurement | None) -> int:
-    """Return how many chunks a worker may upload to a server ahead of the sums that the server has returned.
+    """Return how many chunks a worker may upload ahead of the sums that a server has returned.
 
     Without a limit, a worker's connections fill the queues of the network and advance at different
     speeds, which delays the all-reduce.

@@ -32,8 +32,9 @@ from reknit.network.reduction.rounds import PURPOSE, Round
 SILENCE = 2.0
 """Seconds without any data after which a server is considered frozen or unreachable."""
 # Seconds between attempts to connect. The pause doubles after each failure.
-_MIN_PAUSE, _MAX_PAUSE = 0.02, 10.0
-_MAX_WELCOME = 256
+_MIN_PAUSE = 0.02
+_MAX_PAUSE = 10.0
+_MAX_WELCOME = 256  # The size limit of the server's first message, in bytes.
 
 _log = log.get("reduction")
 
@@ -59,31 +60,34 @@ class ServerConnection:
     """
 
     def __init__(self, sock: socket.socket, host: str, wake: Callable[[], None]) -> None:
-        self.id: int = msgpack_codec.typed(
-            peer_connection.receive(sock, _MAX_WELCOME).get("connection"), int
-        )
+        welcome = peer_connection.receive(sock, _MAX_WELCOME)
+        self.id: int = msgpack_codec.typed(welcome.get("connection"), int)
         self.host = host
-        self.received = self.awaited = 0
+        self.received = 0
+        self.awaited = 0
         self.draining = False
         self.closed = threading.Event()
         self._sock = sock
         self._wake = wake
         self._requested = 0
+        # The round, the chunk and the destination of each sum that has not arrived yet.
         self._expected: collections.deque[tuple[int, int, memoryview]] = collections.deque()
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
         self._progress = threading.Condition()
         self._has_window = not tcp.has_high_latency(sock)
 
-    def begin(self, described: Round, into: Sequence[memoryview]) -> int:
+    def begin(self, round_spec: Round, into: Sequence[memoryview]) -> int:
         """Start a round, and return the number of sums that precede it.
 
         `into` has the memory for the sum of each chunk, which is empty if this worker is not a
         receiver.
         """
         before = self._requested
-        self._requested = self._requested + len(into)
-        self._expected.extend((described.number, piece, view) for piece, view in enumerate(into))
-        self._outgoing.put(_Frame(Kind.ROUND, described.number, 0, msgpack_codec.encode(described)))
+        self._requested += len(into)
+        self._expected.extend((round_spec.number, piece, view) for piece, view in enumerate(into))
+        self._outgoing.put(
+            _Frame(Kind.ROUND, round_spec.number, 0, msgpack_codec.encode(round_spec))
+        )
         return before
 
     def upload(self, number: int, piece: int, term: memoryview, *, after: int) -> None:
@@ -92,9 +96,9 @@ class ServerConnection:
         It is sent once `after` sums have arrived.
         """
         # A path with high latency needs more data in flight than the window allows.
-        self._outgoing.put(
-            _Frame(Kind.REDUCE, number, piece, term, after if self._has_window else 0)
-        )
+        if not self._has_window:
+            after = 0
+        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, after))
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -123,6 +127,7 @@ class ServerConnection:
             return
         if not self._expected:
             raise WireError(f"received {header.kind.name} outside of a round")
+
         number, piece, view = self._expected.popleft()
         frame_io.receive_payload(self._sock, header, (Kind.FINAL, number, piece), view)
         self.received += 1
@@ -169,30 +174,31 @@ class ServerPool:
 
         This does not block.
         """
-        if (
-            not isinstance(event, ReductionServerJoined | ReductionServerLeft)
-            or event.run != self._context.run
-        ):
+        if not isinstance(event, ReductionServerJoined | ReductionServerLeft):
             return
+        if event.run != self._context.run:
+            return
+
         with self._changed:
-            known = self._offers.get(event.server)
-            is_known = known is not None and known.address == event.address
-            if isinstance(event, ReductionServerJoined) and not (is_known or self._closed):
+            offer = self._offers.get(event.server)
+            is_known = offer is not None and offer.address == event.address
+            if isinstance(event, ReductionServerLeft):
+                if is_known:
+                    del self._offers[event.server]
+            elif not is_known and not self._closed:
                 self._offers[event.server] = event
                 threading.Thread(
                     target=self._maintain, args=(event,), name="reduction-receive", daemon=True
                 ).start()
-            elif isinstance(event, ReductionServerLeft) and is_known:
-                del self._offers[event.server]
             self._changed.notify_all()
 
     def usable(self) -> dict[str, ServerConnection]:
         """Return the open connection to each server that is not draining."""
         with self._changed:
             return {
-                name: c
-                for c, name in self._connections.items()
-                if not (c.draining or c.closed.is_set())
+                name: connection
+                for connection, name in self._connections.items()
+                if not (connection.draining or connection.closed.is_set())
             }
 
     def draining(self) -> list[ServerConnection]:
@@ -207,13 +213,15 @@ class ServerPool:
         """
         with self._changed:
             connections = [
-                c for c, name in self._connections.items() if servers is None or name in servers
+                connection
+                for connection, name in self._connections.items()
+                if servers is None or name in servers
             ]
         for connection in connections:
             connection.close()
 
     def close(self) -> None:
-        """Close all connections for good."""
+        """Close all connections permanently."""
         with self._changed:
             self._closed = True
             self._offers.clear()
@@ -221,7 +229,7 @@ class ServerPool:
         self.disconnect()
 
     def _maintain(self, offer: ReductionServerJoined) -> None:
-        """Connect to a server again and again, until it has left or was replaced."""
+        """Keep reconnecting to a server until it has left or was replaced."""
 
         def is_withdrawn() -> bool:
             return self._offers.get(offer.server) is not offer
@@ -231,10 +239,8 @@ class ServerPool:
         while not is_withdrawn():
             start = time.monotonic()
             try:
-                was_useful = (
-                    self._connect_and_run(offer, is_withdrawn)
-                    or time.monotonic() - start > _MAX_PAUSE
-                )
+                has_delivered = self._connect_and_run(offer, is_withdrawn)
+                was_useful = has_delivered or time.monotonic() - start > _MAX_PAUSE
             except (OSError, Broken, Refused, WireError) as error:
                 was_useful = False
                 # A refused connection only means that the server has exited, which the workers
@@ -253,7 +259,7 @@ class ServerPool:
     def _connect_and_run(
         self, offer: ReductionServerJoined, is_withdrawn: Callable[[], bool]
     ) -> bool:
-        """Open a connection, serve it until it ends, and return whether it has delivered any sum."""
+        """Open a connection, serve it until it ends, and return whether it delivered any sum."""
         context = self._context
         peer = Member(
             worker=offer.server,
@@ -267,7 +273,9 @@ class ServerPool:
         with peer_connection.connect(
             peer, hello, context.secret, cancelled=is_withdrawn, made=id, tls=tls
         ) as sock:
-            connection = ServerConnection(sock, split(offer.address)[0], lambda: self.wake())  # noqa: PLW0108 - It changes.
+            host, _ = split(offer.address)
+            # The lambda is needed because `wake` can be replaced while the connection is open.
+            connection = ServerConnection(sock, host, lambda: self.wake())  # noqa: PLW0108
             with self._changed:
                 if is_withdrawn():
                     return False

@@ -1,8 +1,8 @@
 """A size-limited file cache on the local disk that all processes of a node share.
 
-    <directory>/names/RUN/ab/RUNab12…  ->  ../../../data/cd/cd34…     links a file's URL in a run to its content
-    <directory>/data/cd/cd34…                                         a complete file, named after its hash
-    <directory>/new/                                                  files that are being written
+    <directory>/data/cd/cd34…          A complete file, named after its hash.
+    <directory>/names/RUN/ab/RUNab12…  A symbolic link from a file's URL in a run to its content.
+    <directory>/new/                   The files that are being written.
 
 The directory can be deleted at any time, because an open file remains readable. Writes are not
 synced, so a power failure can corrupt a file. Each process therefore verifies a file's hash before
@@ -24,7 +24,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import xxhash
 
@@ -36,7 +36,16 @@ _LOCK_TIMEOUT = 30.0
 _ABANDONED = 3600.0
 _USED = 60.0  # Resolution of a file's last-used time, in seconds.
 _RUNS = 4  # Number of runs whose links are kept. Links are small, but a run can have a million.
-ANY_RUN = "any run"
+_RUN_DIGITS = 8  # A cache key consists of a hash of the run, followed by a hash of the URL.
+_ADDRESS_DIGITS = 24
+ANY_RUN = "any run"  # Replaces the run in the keys that identify a version of a file.
+
+
+class CachedFile(NamedTuple):
+    """A file that is open for reading, and the hash of its content."""
+
+    file: BinaryIO
+    digest: str
 
 
 class CorruptedFileError(ValueError):
@@ -49,7 +58,7 @@ class CacheFullError(OSError):
 
 def name_of(run: str, address: str) -> str:
     """Return the cache key of a file's URL within a run."""
-    return digest_of_text(run)[:8] + digest_of_text(address)[:24]
+    return digest_of_text(run)[:_RUN_DIGITS] + digest_of_text(address)[:_ADDRESS_DIGITS]
 
 
 def digest_of_text(text: str) -> str:
@@ -60,9 +69,9 @@ def digest_of_text(text: str) -> str:
 def digest_of(file: io.BufferedIOBase) -> str:
     """Return the hash of a whole file in hexadecimal, and rewind the file."""
     file.seek(0)
-    found = hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
+    digest = hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
     file.seek(0)
-    return found
+    return digest
 
 
 class DiskCache:
@@ -79,24 +88,26 @@ class DiskCache:
         # (digest, inode, size) of each file that this process has verified.
         self._checked: set[tuple[str, int, int]] = set()
 
-    def find(self, name: str) -> tuple[BinaryIO, str] | None:
-        """Open a cached file and return it with its hash, or return None if it is not cached or is corrupted."""
+    def find(self, name: str) -> CachedFile | None:
+        """Open a cached file, or return None if it is missing or corrupted."""
         try:
             digest = self._named(name).readlink().name
             file = self._content(digest).open("rb")
         except OSError:
             return None
+
         stat_result = os.fstat(file.fileno())
         key = digest, stat_result.st_ino, stat_result.st_size
         if key not in self._checked and digest_of(file) != digest:
             file.close()
             _remove(self._content(digest))
             return None
+
         self._checked.add(key)
         if time.time() - stat_result.st_mtime > _USED:
             with contextlib.suppress(OSError):
                 os.utime(file.fileno())
-        return file, digest
+        return CachedFile(file, digest)
 
     def link(self, names: Sequence[str], digest: str) -> bool:
         """Add cache keys for a file that is already cached under ``digest``.
@@ -105,46 +116,48 @@ class DiskCache:
         """
         if not self._content(digest).exists():
             return False
+
         for name in names:
             path = self._named(name)
-            new = self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
+            staging = self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                new.parent.mkdir(exist_ok=True)
-                new.symlink_to(f"../../../data/{digest[:2]}/{digest}")
-                new.replace(path)
-                self._forget_names(name[:8])
+                staging.parent.mkdir(exist_ok=True)
+                staging.symlink_to(f"../../../data/{digest[:2]}/{digest}")
+                staging.replace(path)
+                self._forget_names(name[:_RUN_DIGITS])
         return True
 
     def add(
-        self, names: Sequence[str], write: Callable[[BinaryIO], object], digest: str = ""
-    ) -> tuple[BinaryIO, str]:
-        """Call ``write`` to fill a new file, cache it under ``names``, and return the opened file and its digest.
+        self, names: Sequence[str], write: Callable[[BinaryIO], object], digest: str | None = None
+    ) -> CachedFile:
+        """Call ``write`` to fill a new file, cache it under ``names``, and open it for reading.
 
         Raises:
             CorruptedFileError: If ``digest`` is given and the content does not match it.
             CacheFullError: If the cache directory is not writable or its disk is full.
         """
         try:
-            new = self._directory / "new"
-            new.mkdir(parents=True, exist_ok=True)
-            descriptor, name = tempfile.mkstemp(dir=new)
+            staging = self._directory / "new"
+            staging.mkdir(parents=True, exist_ok=True)
+            descriptor, name = tempfile.mkstemp(dir=staging)
         except OSError as error:
             raise CacheFullError(*error.args) from error
+
         path = Path(name)
         try:
-            file, found = write_and_hash(descriptor, write)
-            if digest and found != digest:
+            file, actual = write_and_hash(descriptor, write)
+            if digest and actual != digest:
                 file.close()
-                raise CorruptedFileError(f"the file has digest {found}, expected {digest}")
+                raise CorruptedFileError(f"the file has digest {actual}, expected {digest}")
             # If the directory is being deleted, the open file is still readable.
             with contextlib.suppress(OSError):
-                kept = self._content(found)
-                kept.parent.mkdir(parents=True, exist_ok=True)
-                path.replace(kept)
-                self.link(names, found)
+                destination = self._content(actual)
+                destination.parent.mkdir(parents=True, exist_ok=True)
+                path.replace(destination)
+                self.link(names, actual)
                 self._record_growth(os.fstat(file.fileno()).st_size)
-            return file, found
+            return CachedFile(file, actual)
         except OSError as error:
             if error.errno in _FULL:
                 raise CacheFullError(*error.args) from error
@@ -164,24 +177,32 @@ class DiskCache:
         except OSError:
             yield
             return
+
         with file:
-            _lock(file, int(name[:15], 16), 1)  # Each name locks its own byte of the lock file.
+            # Each name locks one byte of the lock file. An offset of 15 digits fits into `off_t`.
+            _lock(file, start=int(name[:15], 16), length=1)
             yield
 
     def _named(self, name: str) -> Path:
-        return self._directory / "names" / _validate_key(name)[:8] / name[8:10] / name
+        _validate_key(name)
+        run = name[:_RUN_DIGITS]
+        address = name[_RUN_DIGITS:]
+        return self._directory / "names" / run / address[:2] / name
 
     def _content(self, digest: str) -> Path:
         return self._directory / "data" / _validate_key(digest)[:2] / digest
 
     def _forget_names(self, run: str) -> None:
-        """Delete up to two cache keys of the oldest run, so that old runs are cleaned up incrementally."""
-        stay = {run, digest_of_text(ANY_RUN)[:8]}
+        """Delete up to two cache keys of the oldest run, which cleans it up incrementally."""
+        protected = {run, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
         runs = [
-            Path(entry) for entry in os.scandir(self._directory / "names") if entry.name not in stay
+            Path(entry)
+            for entry in os.scandir(self._directory / "names")
+            if entry.name not in protected
         ]
         if len(runs) < _RUNS:
             return
+
         oldest = min(runs, key=lambda run: run.stat().st_mtime)
         stat_result = oldest.stat()
         for part in os.scandir(oldest):
@@ -196,34 +217,41 @@ class DiskCache:
         oldest.rmdir()
 
     def _record_growth(self, size: int) -> None:
-        """Add ``size`` bytes to the recorded cache size, and evict files if it exceeds the limit."""
+        """Add ``size`` bytes to the recorded cache size, and evict files if it is too large."""
         with (self._directory / "size").open("a+b") as file:
             _lock(file)
             file.seek(0)
-            known = file.read()
-            total = int(known) + size if known.isdigit() else self._sweep(None)
+            recorded = file.read()
+            total = int(recorded) + size if recorded.isdigit() else self._sweep(goal=None)
+
             max_bytes = self._max_bytes
             if not max_bytes:
                 disk = shutil.disk_usage(self._directory)
                 max_bytes = total + disk.free - disk.total // 10
             if total > max_bytes:
+                # Evicting a tenth more than necessary keeps sweeps rare.
                 total = self._sweep(max_bytes * 9 // 10)
             file.truncate(0)
             file.write(b"%d" % total)
 
     def _sweep(self, goal: int | None) -> int:
-        """Evict files until at most ``goal`` bytes remain, delete stale links and files, and return the cache size."""
-        found = []
+        """Evict files until at most ``goal`` bytes remain, and return the cache size.
+
+        This also deletes dangling links and abandoned files.
+        """
+        files = []
         for path in self._directory.glob("data/*/*"):
             with contextlib.suppress(OSError):
                 stat_result = path.stat()
-                found.append((stat_result.st_mtime, stat_result.st_size, path))
-        total = sum(size for _, size, _ in found)
-        for _, size, path in sorted(found):
+                files.append((stat_result.st_mtime, stat_result.st_size, path))
+
+        total = sum(size for _, size, _ in files)
+        for _, size, path in sorted(files):
             if goal is None or total <= goal:
                 break
             _remove(path)
             total -= size
+
         for path in self._directory.glob("names/*/*/*"):
             if not path.exists():
                 _remove(path)
@@ -234,13 +262,13 @@ class DiskCache:
         return total
 
 
-def write_and_hash(descriptor: int, write: Callable[[BinaryIO], object]) -> tuple[BinaryIO, str]:
-    """Call ``write`` to fill the file at ``descriptor``, and return a read-only handle to it and its digest."""
+def write_and_hash(descriptor: int, write: Callable[[BinaryIO], object]) -> CachedFile:
+    """Call ``write`` to fill the file at ``descriptor``, then hash it and reopen it read-only."""
     with open(descriptor, "w+b") as file:
         write(file)
         file.flush()
         digest = digest_of(file)
-        return Path(f"/proc/self/fd/{file.fileno()}").open("rb"), digest
+        return CachedFile(Path(f"/proc/self/fd/{file.fileno()}").open("rb"), digest)
 
 
 def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Implements `reknit.open`, which reads a data file from its origin once and then from the disks of the nodes."""
+"""Implements `reknit.open`, which caches data files on the disks of the job's nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
 
-from .disk_cache import ANY_RUN, CacheFullError, name_of, write_and_hash
+from .disk_cache import ANY_RUN, CachedFile, CacheFullError, name_of, write_and_hash
 from .peer_files import Peers, disk_of, rank_nodes
 
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
@@ -28,7 +28,7 @@ content changes.
 def open(  # noqa: A001 - the same name as in fsspec and PIL
     address: str | os.PathLike[str], mode: str = "rb", **options: Any
 ) -> BinaryIO:
-    """Open a local or remote data file for reading, like ``open(address, "rb")``, and cache it on the job's nodes.
+    """Open a local or remote data file for binary reading, and cache it on the job's nodes.
 
     Under ``reknit run``, the file is read from its origin once. It is then stored on
     ``--data-copies`` nodes and on every node that has used it. Without a launcher, the file is
@@ -60,15 +60,21 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
                 "built-in open"
             ),
         )
+
     store, path = url_to_fs(os.fspath(address), **options)
     files = _run_files()
-    return cast("BinaryIO", store.open(path, "rb")) if files is None else files.open(store, path)
+    if files is None:
+        return cast("BinaryIO", store.open(path, "rb"))
+    return files.open(store, path)
 
 
 @functools.cache
 def _run_files() -> Files | None:
-    context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
-    return Files(context) if context is not None and context.data_dir else None
+    """Return the file cache of this worker's run, or None if it has none."""
+    if not os.environ.get(WORKER):
+        return None
+    context = from_env(WORKER, WorkerContext)
+    return Files(context) if context.data_dir else None
 
 
 class Files:
@@ -80,57 +86,78 @@ class Files:
         self._peers = Peers(context, self._disk)
 
     def open(self, store: AbstractFileSystem, path: str) -> BinaryIO:
-        """Open ``path`` in the file system ``store``, fetching it first if it is not in the local cache."""
+        """Open ``path`` in the file system ``store``, fetching it first unless it is cached."""
         address = store.unstrip_protocol(path)
         # The same path can name different files in different archives or on different hosts.
         if store.storage_options:
             address += f" {sorted(store.storage_options.items())}"
         # All workers of a run read the same version of a file.
         name = name_of(self._context.run, address)
-        found = self._disk.find(name)
-        if found is not None:
-            return found[0]
+        cached = self._disk.find(name)
+        if cached is not None:
+            return cached.file
+
         with self._disk.once(name):
-            found = self._disk.find(name)
-            return found[0] if found is not None else self._fetch(store, path, address, name)
+            cached = self._disk.find(name)  # Another process may have fetched the file by now.
+            if cached is not None:
+                return cached.file
+            return self._fetch(store, path, address, name)
 
     def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
         nodes = self._peers.nodes()
         copies = self._context.data_copies
-        order = rank_nodes(address, [*nodes, self._context.node])
+        ranking = rank_nodes(address, [*nodes, self._context.node])
         # Query one node more than there are copies, because a node that has just joined may have
         # displaced an owner.
-        owners = [nodes[node] for node in order[: copies + 1] if node in nodes]
+        owners = [nodes[node] for node in ranking[: copies + 1] if node in nodes]
         names = [name]
-        found = self._get_from_peers(owners, name)
-        if found is None:
+        cached = self._get_from_peers(owners, name)
+        if cached is None:
             # This run has not read the file yet. A copy from an earlier run is valid if the
             # origin's version is unchanged.
-            info_dict = store.info(path)
-            if info_dict.get("type") == "directory":
-                # Report the path, because the URL may contain a password.
-                raise IsADirectoryError(errno.EISDIR, "Is a directory", path)
-            version = {
-                key: value for key, value in info_dict.items() if key not in _NOT_VERSION_KEYS
-            }
+            metadata = _file_metadata(store, path)
+            version = {key: metadata[key] for key in metadata.keys() - _NOT_VERSION_KEYS}
             if version:
-                names.append(name_of(ANY_RUN, f"{address} {sorted(version.items())}"))
-                found = self._disk.find(names[1]) or self._get_from_peers(owners, names[1])
-            if found is None:
-                read = functools.partial(_read, store, path, info_dict.get("size"))
-                try:
-                    found = self._disk.add(names, read)
-                except CacheFullError:
-                    found = write_and_hash(memfd.create("reknit-file"), read)
-            else:
-                self._disk.link(names, found[1])
-        for node in order[:copies]:
-            if node in nodes:
-                self._peers.give(nodes[node], names, *found)
-        return found[0]
+                version_name = name_of(ANY_RUN, f"{address} {sorted(version.items())}")
+                names.append(version_name)
+                cached = self._disk.find(version_name)
+                if cached is None:
+                    cached = self._get_from_peers(owners, version_name)
 
-    def _get_from_peers(self, members: Sequence[Member], name: str) -> tuple[BinaryIO, str] | None:
-        return next(filter(None, (self._peers.get(member, name) for member in members)), None)
+            if cached is None:
+                cached = self._get_from_origin(store, path, metadata.get("size"), names)
+            else:
+                self._disk.link(names, cached.digest)
+
+        for node in ranking[:copies]:
+            if node in nodes:
+                self._peers.give(nodes[node], names, cached.file, cached.digest)
+        return cached.file
+
+    def _get_from_peers(self, members: Sequence[Member], name: str) -> CachedFile | None:
+        for member in members:
+            cached = self._peers.get(member, name)
+            if cached is not None:
+                return cached
+        return None
+
+    def _get_from_origin(
+        self, store: AbstractFileSystem, path: str, size: int | None, names: Sequence[str]
+    ) -> CachedFile:
+        """Download a file into the cache, or into memory if the cache is full."""
+        read = functools.partial(_read, store, path, size)
+        try:
+            return self._disk.add(names, read)
+        except CacheFullError:
+            return write_and_hash(memfd.create("reknit-file"), read)
+
+
+def _file_metadata(store: AbstractFileSystem, path: str) -> dict[str, Any]:
+    metadata: dict[str, Any] = store.info(path)
+    if metadata.get("type") == "directory":
+        # Report the path, because the URL may contain a password.
+        raise IsADirectoryError(errno.EISDIR, "Is a directory", path)
+    return metadata
 
 
 def _read(store: AbstractFileSystem, path: str, size: int | None, file: BinaryIO) -> None:

@@ -1,7 +1,7 @@
 """Transfers cached files between nodes, over connections that are separate from the ring.
 
-    client -> {get: name}               server -> {digest, size} and the content, or {} if the file is not cached
-    client -> {names, digest, size}     server -> {wanted}; if true, the client sends the content
+    client -> {get: name}            server -> {digest, size} and the content, or {} if not cached
+    client -> {names, digest, size}  server -> {wanted}; if true, the client sends the content
 
 The owners of a file are chosen by rendezvous hashing. All nodes agree on them without
 communication, and the loss of a node changes the owners of only the files that it stored.
@@ -31,11 +31,12 @@ from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_authentication import Hello
 from reknit.network.links.peer_connection import SideServer
 
-from .disk_cache import DiskCache, digest_of_text
+from .disk_cache import CachedFile, DiskCache, digest_of_text
 
 _ANY_WORLD = 1 << 62  # The generation sent when connecting. Files do not depend on the membership.
 _PURPOSE = "file"
 _CLOSE_TIMEOUT = 2.0
+_MAX_MESSAGE_BYTES = 4096
 _RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted again.
 
 
@@ -63,7 +64,7 @@ class FileServer(SideServer):
         self.writer = BackgroundWriter("member-list")
 
     def serving(self, members: Sequence[Member]) -> None:
-        """Write the job's current workers to a file, so that data loader processes can find peers that cache files.
+        """Write the job's workers to a file, so that data loader processes can find peers.
 
         Without the file, those processes read data from its origin.
         """
@@ -83,27 +84,31 @@ class FileServer(SideServer):
 
     def _handle_requests(self, sock: socket.socket) -> None:
         while True:
-            request = peer_connection.receive(sock, 4096)
+            request = peer_connection.receive(sock, _MAX_MESSAGE_BYTES)
             if "get" in request:
-                found = self._disk.find(request["get"])
-                if found is None:
-                    peer_connection.send(sock, {})
-                    continue
-                with found[0] as file:
-                    peer_connection.send(
-                        sock, {"digest": found[1], "size": os.fstat(file.fileno()).st_size}
-                    )
-                    sock.sendfile(file)
+                self._send_file(sock, request["get"])
             else:
-                names = request["names"]
-                digest = request["digest"]
-                size = request["size"]
-                wanted = not self._disk.link(names, digest)
-                peer_connection.send(sock, {"wanted": wanted})
-                if wanted:
-                    self._disk.add(names, functools.partial(_receive, sock, size), digest)[
-                        0
-                    ].close()
+                self._store_file(sock, request["names"], request["digest"], request["size"])
+
+    def _send_file(self, sock: socket.socket, name: str) -> None:
+        cached = self._disk.find(name)
+        if cached is None:
+            peer_connection.send(sock, {})
+            return
+
+        with cached.file as file:
+            size = os.fstat(file.fileno()).st_size
+            peer_connection.send(sock, {"digest": cached.digest, "size": size})
+            sock.sendfile(file)
+
+    def _store_file(
+        self, sock: socket.socket, names: Sequence[str], digest: str, size: int
+    ) -> None:
+        is_cached = self._disk.link(names, digest)
+        peer_connection.send(sock, {"wanted": not is_cached})
+        if not is_cached:
+            cached = self._disk.add(names, functools.partial(_receive, sock, size), digest)
+            cached.file.close()
 
 
 class Peers:
@@ -121,18 +126,17 @@ class Peers:
         self._retry_at: dict[str, float] = {}
 
     def nodes(self) -> dict[str, Member]:
-        """Return the worker to contact for cached files on each of the job's other nodes, by node name."""
+        """Return the worker to contact on each of the job's other nodes, by node name."""
         try:
             own_directory(self._list.parent)
             members = msgspec.json.decode(self._list.read_bytes(), type=list[Member])
         except (OSError, msgspec.MsgspecError):
             return {}
-        here = self._context
-        return {
-            m.node: m for m in peer_connection.spread(members, here.worker) if m.node != here.node
-        }
 
-    def get(self, member: Member, name: str) -> tuple[BinaryIO, str] | None:
+        members = peer_connection.spread(members, self._context.worker)
+        return {member.node: member for member in members if member.node != self._context.node}
+
+    def get(self, member: Member, name: str) -> CachedFile | None:
         """Copy a file from a peer into the local cache.
 
         Return None if the peer lacks it or the transfer fails.
@@ -140,6 +144,7 @@ class Peers:
         reply = self._request(member, {"get": name})
         if not reply.get("digest"):
             return None
+
         sock = self._sockets()[member.address]
         size = reply["size"]
         try:
@@ -151,9 +156,8 @@ class Peers:
     def give(self, member: Member, names: Sequence[str], file: BinaryIO, digest: str) -> None:
         """Send a file to a peer for caching. Failures are ignored."""
         size = os.fstat(file.fileno()).st_size
-        if self._request(member, {"names": list(names), "digest": digest, "size": size}).get(
-            "wanted"
-        ):
+        reply = self._request(member, {"names": list(names), "digest": digest, "size": size})
+        if reply.get("wanted"):
             try:
                 self._sockets()[member.address].sendfile(file)
             except OSError:
@@ -161,36 +165,37 @@ class Peers:
             file.seek(0)
 
     def _request(self, member: Member, message: dict[str, Any]) -> dict[str, Any]:
-        """Send a request to a peer and return the reply, which is empty if the peer is unreachable."""
+        """Send a request and return the reply, which is empty if the peer is unreachable."""
         if self._retry_at.get(member.address, 0.0) > time.monotonic():
             return {}
+
         for _ in range(2):  # Retry once, because the peer closes idle connections.
             sockets = self._sockets()
-            known = member.address in sockets
+            is_reused = member.address in sockets
             try:
-                sock = sockets[member.address] if known else self._connect(member)
+                sock = sockets[member.address] if is_reused else self._connect(member)
                 sockets[member.address] = sock
                 peer_connection.send(sock, message)
-                return peer_connection.receive(sock, 4096)
+                return peer_connection.receive(sock, _MAX_MESSAGE_BYTES)
             except (OSError, ReknitError):
                 self._disconnect(member)
-                if not known:
+                if not is_reused:
                     break
         self._retry_at[member.address] = time.monotonic() + _RETRY_AFTER
         return {}
 
     def _connect(self, member: Member) -> socket.socket:
-        here = self._context
-        greeting = Hello(
-            here.job, _PURPOSE, _ANY_WORLD, here.worker, here.incarnation, member.worker
+        context = self._context
+        hello = Hello(
+            context.job, _PURPOSE, _ANY_WORLD, context.worker, context.incarnation, member.worker
         )
         return peer_connection.connect(
             member,
-            greeting,
-            here.secret,
+            hello,
+            context.secret,
             cancelled=lambda: False,
             made=lambda _sock: None,
-            tls=MutualTls.of(here),
+            tls=MutualTls.of(context),
         )
 
     def _disconnect(self, member: Member) -> None:

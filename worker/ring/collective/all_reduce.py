@@ -1,4 +1,4 @@
-"""One worker's side of the ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
+"""The ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
 
 Ring positions (``place`` in the code) are numbered from the worker that computes the first
 micro-batch. Let L be the position of the worker that computes the last micro-batch. The workers at
@@ -71,13 +71,23 @@ class Route:
     own: int  # The number of slots that this worker adds.
 
     @property
+    def is_first(self) -> bool:
+        """Whether this worker owns the first slot, and therefore starts each sum."""
+        return self.place == 0
+
+    @property
+    def is_last(self) -> bool:
+        """Whether this worker owns the last slot, and therefore completes each sum."""
+        return self.place == self.last
+
+    @property
     def forwards_result(self) -> bool:
-        """Whether this worker must forward fully reduced chunks, because the next worker still needs them."""
+        """Whether the next worker receives the fully reduced chunks from this worker."""
         return self.size > 1 and (self.place + 1) % self.size != self.last
 
 
-def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
-    """Compute a worker's position in the all-reduce from the micro-batch ranges that the workers own.
+def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> Route:
+    """Compute a worker's position in the all-reduce from the assignment of micro-batches.
 
     The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order
     of their workers.
@@ -85,14 +95,18 @@ def route(ring: Sequence[str], owners: Sequence[Range], me: str) -> Route:
     start = ring.index(owners[0].worker)
     rotated = [*ring[start:], *ring[:start]]
     places = {worker: place for place, worker in enumerate(rotated)}
-    mine = places[me]
-    before = max((r.end for r in owners if places[r.worker] < mine), default=0)
-    own = sum(r.end - r.first for r in owners if r.worker == me)
-    return Route(place=mine, last=places[owners[-1].worker], size=len(ring), before=before, own=own)
+    earlier = [owner for owner in owners if places[owner.worker] < places[this_worker]]
+    return Route(
+        place=places[this_worker],
+        last=places[owners[-1].worker],
+        size=len(ring),
+        before=max((owner.end for owner in earlier), default=0),
+        own=sum(owner.end - owner.first for owner in owners if owner.worker == this_worker),
+    )
 
 
 class GradientChunkSource(Protocol):
-    """Provides this worker's gradients to the all-reduce chunk by chunk, as the backward pass finishes them.
+    """Provides this worker's gradients chunk by chunk, as the backward pass finishes them.
 
     `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer
     requests all of them.
@@ -100,7 +114,7 @@ class GradientChunkSource(Protocol):
 
     @property
     def partial(self) -> bool:
-        """Whether the backward pass may finish some gradient chunks before the whole micro-batch is done."""
+        """Whether some chunks may become ready before the whole micro-batch is done."""
 
     def ready(self, end: int) -> Sequence[SlotSum] | None:
         """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
@@ -151,11 +165,15 @@ class Reduction:
     # A buffer from `take` for a block that is divided among workers.
     open_block: Buffer | None = None
     chunks: tuple[Chunk, ...] = ()
+
     _result: Buffer | None = dataclasses.field(default=None, init=False)
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
+    # The digests of the partial sums that have left and reached this worker.
     _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
     _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    # The index of the next chunk to receive, for each kind of frame that this worker accepts.
     _frames: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
+    # The index of the next chunk to add. The control message counts as the chunk after the last.
     _reduced: int = dataclasses.field(default=0, init=False)
     _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
     _checked: bool = dataclasses.field(default=False, init=False)
@@ -178,36 +196,40 @@ class Reduction:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def run(self) -> tuple[StepDecision, int]:
-        """Run the all-reduce, and return the workers' decision for the step and the new rolling hash."""
-        if self.route.place == 0:
+        """Run the all-reduce, and return the step's decision and the new rolling hash."""
+        if self.route.is_first:
             self.local_sums(1)
             announced = self._shape_announcement()
             if announced:
                 self._send(Kind.SHAPE, 0, 0, announced)
-        return self._exchange(xxhash.xxh3_64(self.chain.to_bytes(8, "little")), 0)
+        digest = xxhash.xxh3_64(self.chain.to_bytes(8, "little"))
+        return self._exchange(digest, first=0)
+
+    def local_shape(self) -> Shape:
+        """Return the layout of this worker's slots."""
+        return self.shape if self.own_shape is None else self.own_shape()
 
     def _shape_announcement(self) -> bytes:
-        """Return the encoded buffer layout if the first worker must send it to the others, or else empty bytes."""
-        shape = self.shape if self.own_shape is None else self.own_shape()
-        self.announce_shape |= self._reshape(shape)
+        """Return the encoded layout if the first worker must announce it, or else empty bytes."""
+        shape = self.local_shape()
+        if self._reshape(shape):
+            self.announce_shape = True
         return shape.encode() if self.announce_shape else b""
 
     def _reshape(self, shape: Shape) -> bool:
-        """Switch the all-reduce to a buffer layout, and return whether it differs from the current layout."""
+        """Switch the all-reduce to a buffer layout, and return whether the layout has changed."""
         if shape.matches(self.shape):
             return False
-        self.shape, self.chunks, self._result = shape, shape.ring_chunks(self.route.size), None
+        self.shape = shape
+        self.chunks = shape.ring_chunks(self.route.size)
+        self._result = None
         return True
 
     def _receive_shape(self, header: Header) -> None:
         assert self.previous is not None
         payload = self.previous.receive_payload(header)
-        if (
-            header.step != self.step
-            or self.route.place == 0
-            or any(self._frames.values())
-            or self._reduced
-        ):
+        has_started = any(self._frames.values()) or self._reduced > 0
+        if header.step != self.step or self.route.is_first or has_started:
             raise LinkBroken(
                 "previous", f"protocol error: unexpected {header} during step {self.step}"
             )
@@ -223,14 +245,14 @@ class Reduction:
         self._reshape(shape)
 
     def _check_shape(self) -> None:
-        """Raise `SchemaMismatch` if this worker's gradient buffers have a different layout than the all-reduce."""
-        own = self.shape if self.own_shape is None else self.own_shape()
+        """Raise `SchemaMismatch` unless this worker's slots have the layout of the all-reduce."""
+        own = self.local_shape()
         if not own.matches(self.shape):
             raise SchemaMismatch(self.step, own.schema, self.shape.schema)
         self._checked = True
 
     def assemble(self) -> None:
-        """Wait until all workers have the first chunk of their gradients, and agree on the buffer layout.
+        """Wait until all workers have their first chunk, and agree on the buffer layout.
 
         Transports other than TCP call this before they reduce the gradients.
 
@@ -239,11 +261,11 @@ class Reduction:
                 first worker.
         """
         own = self.local_sums(1)
-        announced = self._shape_announcement() if self.route.place == 0 else b""
+        announced = self._shape_announcement() if self.route.is_first else b""
         announced, *_ = all_gather(
             self.route.place, self.route.size, self.previous, self.following, announced
         )
-        if announced and self.route.place > 0:
+        if announced and not self.route.is_first:
             self._take_shape(announced)
         if own:
             self._check_shape()
@@ -253,7 +275,7 @@ class Reduction:
         return self.local_sums(_ALL)
 
     def local_sums(self, end: int) -> Sequence[SlotSum]:
-        """Wait until the first `end` bytes of this worker's gradients are complete, and return their sums."""
+        """Wait until the first `end` bytes of this worker's sums are ready, and return them."""
         own = self._local_buffers(end, blocking=True)
         assert own is not None
         return own
@@ -262,16 +284,15 @@ class Reduction:
     def conclude(
         self, digest: xxhash.xxh3_64, *, sent: bytes, received: bytes
     ) -> tuple[StepDecision, int]:
-        """Reduce the trailer and exchange the control message, after another transport has reduced the gradients.
+        """Reduce the trailer and exchange the control message on behalf of another transport.
 
         `sent` and `received` are checksums of the partial sums that have left and reached this
         worker.
         """
         self._sent.update(sent)
         self._received.update(received)
-        return self._exchange(
-            digest, sum(chunk.end <= self.shape.gradient_bytes for chunk in self.chunks)
-        )
+        gradient_chunks = [chunk for chunk in self.chunks if chunk.end <= self.shape.gradient_bytes]
+        return self._exchange(digest, first=len(gradient_chunks))
 
     @property
     def receives_open_block(self) -> bool:
@@ -280,23 +301,25 @@ class Reduction:
 
     @property
     def sends_open_block(self) -> bool:
-        """Whether the next worker continues a block whose first slots belong to this worker or an earlier one."""
-        return self.route.place < self.route.last and self.blocks.is_open(
-            self.route.before + self.route.own
-        )
+        """Whether the next worker continues a block that is incomplete after this worker."""
+        next_slot = self.route.before + self.route.own
+        return self.route.place < self.route.last and self.blocks.is_open(next_slot)
 
     def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[StepDecision, int]:
-        """Reduce and receive gradient chunks from index `first` on, and then exchange the control message."""
+        """Reduce the chunks from index `first` on, and then exchange the control message."""
         self._reduced = first
         # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here
         # are rejected.
-        self._frames = {Kind.REDUCE: first} if self.route.place > 0 else {}
+        self._frames = {}
+        if not self.route.is_first:
+            self._frames[Kind.REDUCE] = first
         if self.receives_open_block:
             self._frames[Kind.OPEN_BLOCK] = first
-        if self.route.place != self.route.last:
+        if not self.route.is_last:
             self._frames[Kind.FINAL] = first
-        while not self._done(len(self.chunks)):
-            own = self._next_local_buffers(len(self.chunks))
+
+        while not self._is_done():
+            own = self._next_local_buffers()
             if own is None:
                 self._receive_frame(digest)
             elif self._reduced < len(self.chunks):
@@ -306,20 +329,25 @@ class Reduction:
         assert self._step_decision is not None
         return self._step_decision, digest.intdigest()
 
-    def _done(self, end: int) -> bool:
-        adds_last = self.route.place == self.route.last
-        return (self._reduced if adds_last else self._frames[Kind.FINAL]) > end
+    def _is_done(self) -> bool:
+        if self.route.is_last:
+            return self._reduced > len(self.chunks)
+        return self._frames[Kind.FINAL] > len(self.chunks)
 
-    def _next_local_buffers(self, end: int) -> Sequence[SlotSum] | None:
-        """Return this worker's gradient buffers for the next chunk, or None if a frame must be received first."""
+    def _next_local_buffers(self) -> Sequence[SlotSum] | None:
+        """Return this worker's sums for the next chunk, or None to receive a frame first."""
         route = self.route
         frames = self._frames
-        summed = frames.get(Kind.REDUCE, end + 1)
-        while self._reduced < summed:
-            results = route.place != route.last and frames[Kind.FINAL] < self._reduced
-            if results and route.place == 0 and self._is_congested():
+        # The first worker needs no partial sums, so all of them count as received.
+        received = frames.get(Kind.REDUCE, len(self.chunks) + 1)
+        expects_sums = received <= len(self.chunks)
+        while self._reduced < received:
+            expects_results = not route.is_last and frames[Kind.FINAL] < self._reduced
+            if expects_results and route.is_first and self._is_congested():
                 return None
-            own = self._local_buffers(self._next_end, blocking=not results and summed > end)
+
+            expects_frames = expects_sums or expects_results
+            own = self._local_buffers(self._next_end, blocking=not expects_frames)
             if own is not None or self._link_is_readable():
                 return own
         return None
@@ -327,37 +355,42 @@ class Reduction:
     @property
     def _next_end(self) -> int:
         """The end of the next chunk to reduce. The control message needs the complete gradients."""
-        return self.chunks[self._reduced].end if self._reduced < len(self.chunks) else _ALL
+        if self._reduced < len(self.chunks):
+            return self.chunks[self._reduced].end
+        return _ALL
 
     def _local_buffers(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
         """Return this worker's sums once `end` bytes are ready.
 
         Without `blocking`, this may return None.
         """
+        if self._complete_slots is not None:
+            return self._complete_slots
         arrivals = self.arrivals
-        if arrivals is None and self._complete_slots is None:
+        if arrivals is None:
             self._complete_slots = self.own()
-        while self._complete_slots is None:
-            assert arrivals is not None
-            self._complete_slots = arrivals.ready(_ALL)
-            if self._complete_slots is None and arrivals.partial:
+            return self._complete_slots
+
+        while (complete := arrivals.ready(_ALL)) is None:
+            if arrivals.partial:
                 own = arrivals.ready(end)
                 if own is not None or not blocking:
                     return own
-            if self._complete_slots is None:
-                arrivals.wait(end)
-        return self._complete_slots
+            arrivals.wait(end)
+        self._complete_slots = complete
+        return complete
 
     def _is_congested(self) -> bool:
-        """Return whether the send queue to the next worker is full while an incoming frame is waiting."""
+        """Return whether the send queue is full while an incoming frame is waiting."""
         assert self.previous is not None
         assert self.following is not None
-        return self.following.issued - self.following.done >= WINDOW and bool(
-            _readable(0, self.previous)
-        )
+        queued = self.following.issued - self.following.done
+        if queued < WINDOW:
+            return False
+        return bool(_readable(0, self.previous))
 
     def _link_is_readable(self) -> bool:
-        """Wait for an incoming frame or a new local gradient chunk, and return whether a frame has arrived."""
+        """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
         assert self.previous is not None
         assert self.arrivals is not None
         return self.previous.fileno() in _readable(None, self.previous, self.arrivals)
@@ -369,6 +402,7 @@ class Reduction:
         if header.kind is Kind.SHAPE:
             self._receive_shape(header)
             return
+
         self._check(header)
         self._frames[header.kind] += 1
         is_control = header.piece == len(self.chunks)
@@ -376,62 +410,77 @@ class Reduction:
             self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
         elif header.kind is Kind.FINAL:
             if is_control:
-                self._step_decision = self._take_step_decision(
-                    self.previous.receive_payload(header), digest.intdigest()
-                )
+                payload = self.previous.receive_payload(header)
+                self._step_decision = self._take_step_decision(payload, digest.intdigest())
             else:
                 self._take_final(header.piece, digest)
         elif is_control:
             self._incoming_requests = self.previous.receive_payload(header)
         else:
-            own = (
-                self._local_buffers(self._next_end, blocking=False)
-                if header.piece == self._reduced
-                else None
-            )
-            if own is None:
-                self._receive(self.chunks[header.piece])
-            else:
-                self._add(self.previous, own, digest)
+            self._take_partial_sum(header.piece, digest)
+
+    def _take_partial_sum(self, number: int, digest: xxhash.xxh3_64) -> None:
+        """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
+        own = None
+        if number == self._reduced:
+            own = self._local_buffers(self._next_end, blocking=False)
+        if own is None:
+            self._receive(self.chunks[number])
+        else:
+            self._add(self.previous, own, digest)
 
     def _add(self, link: Link | None, own: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
-        """Add this worker's gradients to the next chunk's partial sum (read from `link`, if given) and send it."""
-        number = self._reduced
+        """Add this worker's gradients to the next chunk's partial sum, and send it.
+
+        The partial sum is read from `link` if that is given, and otherwise from the result buffer.
+        """
         route = self.route
         if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
             self._check_shape()
-        chunk = self.chunks[number]
-        mine = self.result[chunk.start : chunk.end]
-        final = route.place == route.last
+
+        chunk = self.chunks[self._reduced]
+        stored = self.result[chunk.start : chunk.end]
         # A reservation must be followed by its own frame, and the only sum of the first worker is
         # sent without a copy.
-        reserves = not (final or self.sends_open_block or (route.place == 0 and len(own) == 1))
-        out = self._reserve_buffer(mine) if reserves else mine
-        total = None if route.place == 0 else mine if link is None else link.payload(mine)
+        is_only_term = route.is_first and len(own) == 1
+        reserves = not (route.is_last or self.sends_open_block or is_only_term)
+        out = self._reserve_buffer(stored) if reserves else stored
+
+        total = None
+        if not route.is_first:
+            total = stored if link is None else link.payload(stored)
         open_block = self._open_block(chunk) if self.receives_open_block else None
         _hash_transfers(self._received, self.previous, open_block, total)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-            return addition.add(
-                chunk.dtype, left, right, out if target == "total" else self._open_block(chunk)
-            )
+            destination = out if target == "total" else self._open_block(chunk)
+            return addition.add(chunk.dtype, left, right, destination)
 
         terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
         total, open_block = self.blocks.add(total, open_block, terms, add)
         assert total is not None
-        if total is not out and (final or reserves or route.place > 0):
+        can_send_in_place = route.is_first and not route.is_last and not reserves
+        if total is not out and not can_send_in_place:
             out[:] = total
             total = out
         if link is not None:
             link.release()
-        coverage = self.slots if final else route.before + route.own
-        if final:
+        self._send_sums(total, open_block, digest)
+
+    def _send_sums(self, total: Buffer, open_block: Buffer | None, digest: xxhash.xxh3_64) -> None:
+        """Hash the sums of the chunk that was just added, and send them to the next worker."""
+        if self.route.is_last:
+            kind = Kind.FINAL
+            coverage = self.slots
             digest.update(total.data)
         else:
+            kind = Kind.REDUCE
+            coverage = self.route.before + self.route.own
             _hash_transfers(self._sent, self.following, open_block, total)
+
         if open_block is not None:
-            self._forward(Kind.OPEN_BLOCK, number, coverage, open_block)
-        self._forward(Kind.FINAL if final else Kind.REDUCE, number, coverage, total)
+            self._forward(Kind.OPEN_BLOCK, self._reduced, coverage, open_block)
+        self._forward(kind, self._reduced, coverage, total)
         self._reduced += 1
 
     def _open_block(self, chunk: Chunk) -> Buffer:
@@ -444,11 +493,11 @@ class Reduction:
         return self.open_block[chunk.start : chunk.end]
 
     def _conclude(self, after: int) -> None:
-        """Add this worker's requests to the control message, which the last active worker turns into a decision."""
+        """Add this worker's requests to the control message. The last active worker decides."""
         route = self.route
         number = len(self.chunks)
         requests = self.requests()
-        if route.place > 0:
+        if not route.is_first:
             incoming = decode_control(self._incoming_requests, StepRequests)
             compare_digests(
                 incoming,
@@ -461,7 +510,7 @@ class Reduction:
                 reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
             requests = step_agreement.merge(incoming, requests)
-        if route.place != route.last:
+        if not route.is_last:
             requests = replace(requests, sent=self._sent.intdigest())
             self._send(
                 Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests)
@@ -469,6 +518,7 @@ class Reduction:
         else:
             self._step_decision = replace(self.decide(requests), after=after)
             self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._step_decision))
+
         # The only active worker waits for the message to return.
         if route.last == 0 and self.previous is not None:
             self._frames[Kind.FINAL] = number
@@ -509,9 +559,13 @@ class Reduction:
 
         Call `_forward` next.
         """
-        place = self.following.reserve(otherwise.nbytes) if self.following is not None else None
-        self._in_shared_memory = place is not None
-        return otherwise if place is None else place
+        if self.following is None:
+            return otherwise
+        reserved = self.following.reserve(otherwise.nbytes)
+        if reserved is None:
+            return otherwise
+        self._in_shared_memory = True
+        return reserved
 
     def _forward(self, kind: Kind, chunk: int, coverage: int, values: Buffer) -> None:
         if self.following is None:
@@ -519,44 +573,45 @@ class Reduction:
         if self._in_shared_memory:
             self._in_shared_memory = False
             self.following.send_reserved(kind, self.step, chunk, coverage, values.nbytes)
-        elif (
-            len(self.chunks) - chunk <= len(self.shape.sections)
-            and self.chunks[-1].end - self.chunks[chunk].start < _TAIL
-        ):
+        elif self._is_in_tail(chunk):
             self.following.send_with_next(kind, self.step, chunk, coverage, values.data)
         else:
             self.following.send(kind, self.step, chunk, coverage, values.data)
+
+    def _is_in_tail(self, chunk: int) -> bool:
+        """Return whether a chunk is one of the few small ones before the control message."""
+        remaining_chunks = len(self.chunks) - chunk
+        remaining_bytes = self.chunks[-1].end - self.chunks[chunk].start
+        return remaining_chunks <= len(self.shape.sections) and remaining_bytes < _TAIL
 
     def _send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
         if self.following is not None:
             self.following.send(kind, self.step, chunk, coverage, payload)
 
     def _check(self, header: Header) -> None:
-        want = self._frames.get(header.kind)
+        """Raise `LinkBroken` unless a header belongs to a frame that may arrive next."""
+        number = self._frames.get(header.kind)
         covered = self.slots if header.kind is Kind.FINAL else self.route.before
-        size = (
-            None
-            if want is None or header.piece >= len(self.chunks)
-            else self.chunks[header.piece].nbytes
-        )
-        if (
-            want is None
-            or header.step != self.step
-            or header.piece != want
-            or header.coverage != covered
-            or (size is not None and header.length != size)
-            or (size is None and header.kind is Kind.OPEN_BLOCK)
-            or (
-                size is not None
-                and header.kind is Kind.REDUCE
-                and self._frames.get(Kind.OPEN_BLOCK, _ALL) <= want
-            )
-        ):
+        size = None  # The control message has no fixed size.
+        if number is not None and header.piece < len(self.chunks):
+            size = self.chunks[header.piece].nbytes
+
+        is_next = (header.step, header.piece, header.coverage) == (self.step, number, covered)
+        if not (is_next and self._accepts_payload(header, size)):
             raise LinkBroken(
                 "previous",
-                f"protocol error: received {header}, expected step {self.step}, chunk {want}, "
+                f"protocol error: received {header}, expected step {self.step}, chunk {number}, "
                 f"coverage {covered}, {size} bytes",
             )
+
+    def _accepts_payload(self, header: Header, size: int | None) -> bool:
+        if size is None:
+            return header.kind is not Kind.OPEN_BLOCK
+        # A chunk of the open block must precede the same chunk of the partial sum.
+        lacks_open_block = self._frames.get(Kind.OPEN_BLOCK, _ALL) <= header.piece
+        if header.kind is Kind.REDUCE and lacks_open_block:
+            return False
+        return header.length == size
 
 
 def _hash_transfers(
@@ -566,12 +621,15 @@ def _hash_transfers(
 
     Shared memory involves no transfer to verify.
     """
+    if link is None:
+        return
     for values in partial_sums:
-        if link is not None and values is not None and not link.uses_shared_memory(values.nbytes):
+        if values is not None and not link.uses_shared_memory(values.nbytes):
             digest.update(values.data)
 
 
 def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) -> list[int]:
+    """Wait up to `milliseconds` for input, and return the descriptors that have some."""
     poll = select.poll()
     for source in sources:
         poll.register(source.fileno(), select.POLLIN)
@@ -580,7 +638,9 @@ def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) ->
         for source in sources
         if isinstance(source, Link) and source.has_buffered_input
     ]
-    return buffered + [fd for fd, _ in poll.poll(0 if buffered else milliseconds)]
+    if buffered:
+        milliseconds = 0
+    return buffered + [descriptor for descriptor, _ in poll.poll(milliseconds)]
 
 
 def decode_control(payload: bytes, kind: type[C]) -> C:
@@ -589,6 +649,7 @@ def decode_control(payload: bytes, kind: type[C]) -> C:
         value = step_agreement.decode(payload)
     except WireError as error:
         raise LinkBroken("previous", str(error)) from error
+
     if not isinstance(value, kind):
         raise LinkBroken(
             "previous",
@@ -605,20 +666,24 @@ def compare_digests(
     A digest of 0 is not compared.
     """
     if other.chain != chain:
-        why = (
+        reason = (
             f"the rolling hash before step {step} is {other.chain:016x} on the peer, but "
             f"{chain:016x} on this worker"
         )
-    elif other.weights and weights and other.weights != weights:
-        why = (
+    elif _digests_differ(other.weights, weights):
+        reason = (
             f"the weight digest for step {step} is {other.weights:016x} on the peer, but "
             f"{weights:016x} on this worker"
         )
-    elif other.state and state and other.state != state:
-        why = (
+    elif _digests_differ(other.state, state):
+        reason = (
             f"the optimizer digest for step {step} is {other.state:016x} on the peer, but "
             f"{state:016x} on this worker"
         )
     else:
         return
-    raise LinkBroken("previous", f"diverged: {why}", diverged=True)
+    raise LinkBroken("previous", f"diverged: {reason}", diverged=True)
+
+
+def _digests_differ(first: int, second: int) -> bool:
+    return first != second and 0 not in (first, second)

@@ -1,4 +1,4 @@
-"""An all-reduce transport that reduces the gradients on their device, over a torch process group such as NCCL.
+"""A transport that reduces the gradients on their device, over a process group such as NCCL.
 
 In each step, the workers first confirm over their ring connections that they have gradients.
 `OrderedReduce` then reduces them over the process group, bucket by bucket. With ``--overlap``, it
@@ -46,10 +46,10 @@ from .step_agreement import StepDecision
 
 
 class Group(Protocol):
-    """One worker's handle on a process group, for exchanging tensors with its two ring neighbors."""
+    """A process group in which a worker exchanges tensors with its two ring neighbors."""
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
-        """Send tensors to the next worker and receive tensors from the previous one, on the current stream."""
+        """Send to the next worker and receive from the previous one, on the current stream."""
 
     def abort(self) -> None:
         """Cancel all pending operations and release the group's resources. This may block."""
@@ -76,7 +76,7 @@ _SETTINGS = {
 
 
 class RendezvousStore(Store):
-    """A ``torch.distributed`` store that exchanges rendezvous data through one all-gather over the ring.
+    """A ``torch.distributed`` store that exchanges its data in one all-gather over the ring.
 
     Each worker contributes the first value that it sets, or nothing if it reads first. With NCCL,
     rank 0 sets an ID and the other ranks read it. Only workers that are connected in the same ring
@@ -91,9 +91,9 @@ class RendezvousStore(Store):
         self._exchange = exchange
         self._values: Mapping[str, bytes] | None = None
 
-    def _rendezvous(self, *mine: tuple[str, bytes]) -> Mapping[str, bytes]:
+    def _rendezvous(self, *entries: tuple[str, bytes]) -> Mapping[str, bytes]:
         if self._values is None:
-            gathered = self._exchange([list(item) for item in mine])
+            gathered = self._exchange([list(item) for item in entries])
             self._values = {str(key): bytes(value) for items in gathered for key, value in items}
         return self._values
 
@@ -102,7 +102,9 @@ class RendezvousStore(Store):
 
         Only the first value that is set is shared.
         """
-        self._rendezvous((key, value.encode() if isinstance(value, str) else bytes(value)))
+        if isinstance(value, str):
+            value = value.encode()
+        self._rendezvous((key, bytes(value)))
 
     def get(self, key: str) -> bytes:
         """Return the value that a worker in the process group has set for `key`."""
@@ -127,10 +129,10 @@ class NcclGroup:
     def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
         for name, value in _SETTINGS.items():
             os.environ.setdefault(name, value)
-        kind: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
-        options = kind.Options()
+        backend_class: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
+        options = backend_class.Options()
         torch_internals.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
-        self._backend = kind(store, rank, size, options)
+        self._backend = backend_class(store, rank, size, options)
         self._device = device
         self._previous = (rank - 1) % size
         self._next = (rank + 1) % size
@@ -138,8 +140,9 @@ class NcclGroup:
             self._backend.eager_connect_single_device(device)
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
-        """Send tensors to the next worker and receive tensors from the previous one, on the current stream."""
-        torch_internals.batch_send_recv(self._backend, out, self._next, into, self._previous)()
+        """Send to the next worker and receive from the previous one, on the current stream."""
+        wait = torch_internals.batch_send_recv(self._backend, out, self._next, into, self._previous)
+        wait()
 
     def abort(self) -> None:
         """Cancel all pending operations and release the group's resources. This may block."""
@@ -154,8 +157,8 @@ class GlooGroup:
     """A process group for CPU tensors. It runs the code that NCCL uses on machines without GPUs."""
 
     def __init__(self, store: Store, rank: int, size: int, _device: torch.device) -> None:
-        kind: Any = dist.ProcessGroupGloo
-        self._backend = kind(store, rank, size, timedelta(seconds=EXCHANGE_TIMEOUT))
+        backend_class: Any = dist.ProcessGroupGloo
+        self._backend = backend_class(store, rank, size, timedelta(seconds=EXCHANGE_TIMEOUT))
         self._previous = (rank - 1) % size
         self._next = (rank + 1) % size
 
@@ -179,7 +182,7 @@ class GlooGroup:
 
 
 def abort_group(group: Group) -> threading.Thread:
-    """Abort a process group on a new thread, because releasing its resources can take a long time."""
+    """Abort a process group on a new thread, because releasing its resources can be slow."""
     thread = threading.Thread(target=group.abort, name="group-abort", daemon=True)
     thread.start()
     return thread
@@ -195,15 +198,18 @@ Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
 
 def outgoing_buckets(tick: int, place: int, route: Route, count: int) -> list[int]:
-    """Return the buckets that the worker at ring position `place` sends in iteration `tick` of the all-reduce."""
-    ends = route.last + route.size - 1
-    return [
-        tick - at for at in (place, place + route.size) if 0 <= at < ends and 0 <= tick - at < count
-    ]
+    """Return the buckets that the worker at ring position `place` sends in iteration `tick`."""
+    final_position = route.last + route.size - 1  # No bucket leaves this position.
+    buckets = []
+    for position in (place, place + route.size):
+        bucket = tick - position
+        if 0 <= position < final_position and 0 <= bucket < count:
+            buckets.append(bucket)
+    return buckets
 
 
 class OrderedReduce:
-    """An all-reduce of tensors on a device that adds gradients in the same order as the TCP `Reduction`.
+    """An all-reduce on a device that adds gradients in the same order as the TCP `Reduction`.
 
     The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size``
     positions: it starts at position 0, is fully reduced at position ``last``, and is then forwarded
@@ -222,7 +228,8 @@ class OrderedReduce:
         self._buckets = [bucket for bucket in work.shape.chunks(BUCKET_BYTES) if bucket.end <= size]
         self.total = torch.empty(size, dtype=torch.uint8, device=device)
         is_divided = work.receives_open_block or work.sends_open_block
-        self._open_block = torch.empty(size if is_divided else 0, dtype=torch.uint8, device=device)
+        open_block_size = size if is_divided else 0
+        self._open_block = torch.empty(open_block_size, dtype=torch.uint8, device=device)
         self.sent: list[torch.Tensor] = []
         self.received: list[torch.Tensor] = []
 
@@ -243,16 +250,18 @@ class OrderedReduce:
                 own = work.local_sums(self._buckets[number].end)
                 await_backward()
                 self._add(self._buckets[number], own)
+            if route.size == 1:
+                continue
+
+            previous = (route.place - 1) % route.size
             out = self._transfers(tick, route.place, open_block=work.sends_open_block)
-            into = self._transfers(
-                tick, (route.place - 1) % route.size, open_block=work.receives_open_block
-            )
-            if route.size > 1 and (out or into):
+            into = self._transfers(tick, previous, open_block=work.receives_open_block)
+            if out or into:
                 exchange(out, into)
 
     @contextlib.contextmanager
     def protecting_buffers(self, stream: torch.Stream) -> Iterator[None]:
-        """Keep the allocator from reusing the buffers of an abandoned all-reduce until `stream` has finished.
+        """Prevent the reuse of an abandoned all-reduce's buffers until `stream` has finished.
 
         The abort of the process group releases the kernels behind a failed transfer, which then
         write to the buffers.
@@ -266,7 +275,7 @@ class OrderedReduce:
             raise
 
     def _transfers(self, tick: int, sender: int, *, open_block: bool) -> list[torch.Tensor]:
-        """Return this worker's memory for the tensors that the worker at position `sender` sends in a tick."""
+        """Return the local memory for the tensors that position `sender` sends in a tick."""
         route = self._work.route
         tensors = []
         for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
@@ -285,7 +294,8 @@ class OrderedReduce:
         self.received += [_sum_of_words(part) for part in (open_block, total) if part is not None]
 
         def add(left: torch.Tensor, right: torch.Tensor, target: Target) -> torch.Tensor:
-            return torch.add(left, right, out=out if target == "total" else scratch)
+            destination = out if target == "total" else scratch
+            return torch.add(left, right, out=destination)
 
         terms = [
             (item.slots, _view(item.on_device, bucket))
@@ -294,11 +304,12 @@ class OrderedReduce:
         ]
         total, open_block = work.blocks.add(total, open_block, terms, add)
         for value, memory in ((open_block, scratch), (total, out)):
-            if value is not None and memory is not None:
-                if value is not memory:
-                    memory.copy_(value)
-                if work.route.place < work.route.last:
-                    self.sent.append(_sum_of_words(memory))
+            if value is None or memory is None:
+                continue
+            if value is not memory:
+                memory.copy_(value)
+            if work.route.place < work.route.last:
+                self.sent.append(_sum_of_words(memory))
 
 
 def _view(data: torch.Tensor, bucket: Chunk) -> torch.Tensor:
@@ -315,7 +326,7 @@ def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
 
 
 def rolling_hash(chain: int, shape: Shape, buffer: Buffer) -> int:
-    """Extend the hash of all earlier results with a result in host memory, as `GroupTransport` does on the device."""
+    """Extend the rolling hash with a result on the host, as `GroupTransport` does on the device."""
     digest = _start_hash(chain, row_sums(torch.from_numpy(buffer[: shape.gradient_bytes])))
     digest.update(buffer[shape.gradient_bytes :].data)
     return digest.intdigest()
@@ -340,11 +351,11 @@ _CLOSE_TIMEOUT = 2.0
 
 
 class ProcessGroupUnusable(ReknitError):
-    """Raised when the process group fails repeatedly although the workers can reach each other over TCP."""
+    """Raised when the process group fails repeatedly although the ring's TCP links work."""
 
 
 class GroupTransport:
-    """Runs the all-reduce over a torch process group, which is recreated whenever the ring is rebuilt.
+    """Runs the all-reduce over a torch process group, which is recreated for each new ring.
 
     Args:
         device: The device that adds the gradients.
@@ -362,9 +373,10 @@ class GroupTransport:
         self._previous: Link | None = None
         self._watch: LinkMonitor | None = None
         self._group: Group | None = None
-        self._training_stream = (
-            None if device == accelerator.HOST else torch.accelerator.current_stream(device)
-        )
+        self._training_stream: torch.Stream | None = None
+        if device != accelerator.HOST:
+            self._training_stream = torch.accelerator.current_stream(device)
+
         # On a separate stream, a transfer that waits for a peer does not block the script's
         # kernels.
         self._stream = torch.Stream(device)
@@ -373,12 +385,12 @@ class GroupTransport:
         _keep_garbage_in_forked_children()
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash."""
         try:
             work.assemble()
-            if work.previous is not self._previous or (
-                work.previous is not None and self._group is None
-            ):
+            is_new_ring = work.previous is not self._previous
+            lacks_group = work.previous is not None and self._group is None
+            if is_new_ring or lacks_group:
                 self._create_group(work.route, work.previous, work.following)
             checksum, sent, received = self._reduce_gradients(work)
         except (LinkBroken, MembershipChangedError):
@@ -387,18 +399,23 @@ class GroupTransport:
         except (ReknitError, torch.OutOfMemoryError):
             # The cause is on this worker, and not in the network.
             raise
-        except Exception as failed:  # noqa: BLE001 - Backends raise arbitrary exception types.
-            self._diagnose(failed)
+        except Exception as error:  # noqa: BLE001 - Backends raise arbitrary exception types.
+            self._diagnose(error)
         self._failures = 0
         return work.conclude(_start_hash(work.chain, checksum), sent=sent, received=received)
 
     def _reduce_gradients(self, work: Reduction) -> tuple[torch.Tensor, bytes, bytes]:
-        """Set `work.on_device`, and return the checksums of the result and of the partial sums sent and received."""
+        """Reduce the gradients into `work.on_device`.
+
+        Returns the checksums of the result, of the partial sums sent, and of those received.
+        """
         # The training thread uses and frees the result, so it is allocated for that thread's
         # stream.
         with _current_stream(self._training_stream):
             reduction = OrderedReduce(work, self._device)
-        work.on_device, group, downloads = reduction.total, self._group, accelerator.Downloads()
+        work.on_device = reduction.total
+        group = self._group
+        downloads = accelerator.Downloads()
 
         def exchange(out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
             assert group is not None
@@ -414,12 +431,8 @@ class GroupTransport:
         with reduction.protecting_buffers(self._stream), _current_stream(self._stream):
             self._await_training_stream()
             reduction.run(exchange, self._await_training_stream)
-            sent, received = (
-                downloads.start(torch.stack(sums))
-                if sums
-                else torch.empty(0, device=accelerator.HOST)
-                for sums in (reduction.sent, reduction.received)
-            )
+            sent = _download_checksums(downloads, reduction.sent)
+            received = _download_checksums(downloads, reduction.received)
             self._wait_for(download)
         if group is not None:
             group.check()
@@ -430,7 +443,7 @@ class GroupTransport:
             self._stream.wait_stream(self._training_stream)
 
     def _wait_for(self, call: Callable[[], None]) -> None:
-        """Run a call that waits for peers on the transport's stream, and abandon it if the ring breaks."""
+        """Run a blocking call on the transport's stream, and abandon it if the ring breaks."""
         stream = self._stream
 
         def run() -> None:
@@ -442,15 +455,16 @@ class GroupTransport:
         else:
             self._watch.run_in_thread(run, EXCHANGE_TIMEOUT)
 
-    # ------------------------------------------------------------------------------------------------ Process groups
+    # ------------------------------------------------------------------------------- Process groups
 
     def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
-        """Create a process group for the workers of the current ring, replacing any previous group."""
+        """Create a process group for the current ring, replacing any previous group."""
         self._destroy_group()
         # Transfers of the previous group may still block the old stream.
         self._stream = torch.Stream(self._device)
         if previous is None or following is None:
             return
+
         self._previous = previous
         self._watch = LinkMonitor(previous, following, self._interrupted)
         store = RendezvousStore(
@@ -466,9 +480,11 @@ class GroupTransport:
             self._aborting.append(abort_group(self._group))
         if self._watch is not None:
             self._watch.close()
-        self._group = self._watch = self._previous = None
+        self._group = None
+        self._watch = None
+        self._previous = None
 
-    def _diagnose(self, failed: Exception) -> NoReturn:
+    def _diagnose(self, error: Exception) -> NoReturn:
         """Determine why a process group operation failed, and raise the corresponding error.
 
         Raises:
@@ -482,31 +498,39 @@ class GroupTransport:
                 self._watch.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
         finally:
             self._destroy_group()
+
         # This omits the C++ stack trace.
-        why = str(failed).strip().partition("\n")[0] or type(failed).__name__
+        first_line, _, _ = str(error).strip().partition("\n")
+        reason = first_line or type(error).__name__
         self._failures += 1
         if self._failures >= MAX_FAILURES:
             raise ProcessGroupUnusable(
                 f"the process group failed {self._failures} times in a row although the ring is "
-                f"connected: {why}",
+                f"connected: {reason}",
                 hint=(
                     "check for a firewall between the nodes; torch.distributed opens additional "
                     "ports, which --transport tcp does not need"
                 ),
-            ) from failed
-        raise LinkBroken("previous", f"process group: {why}") from failed
+            ) from error
+        raise LinkBroken("previous", f"process group: {reason}") from error
 
     def close(self) -> None:
-        """Abort the process group, and wait briefly until all aborted groups have released their resources."""
+        """Abort the process group, and wait briefly for all groups to release their resources."""
         self._destroy_group()
         deadline = time.monotonic() + _CLOSE_TIMEOUT
         for thread in self._aborting:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 
+def _download_checksums(downloads: accelerator.Downloads, sums: list[torch.Tensor]) -> torch.Tensor:
+    if not sums:
+        return torch.empty(0, device=accelerator.HOST)
+    return downloads.start(torch.stack(sums))
+
+
 @functools.cache
 def _keep_garbage_in_forked_children() -> None:
-    """Prevent forked processes, such as data loader workers, from destroying an abandoned process group.
+    """Prevent forked processes, such as data loader workers, from destroying an abandoned group.
 
     The destructor of a group joins its threads. They do not exist in the child, which would hang or
     crash.
@@ -534,12 +558,11 @@ def _current_stream(stream: torch.Stream | None) -> Iterator[None]:
 def check_nccl() -> None:
     """Raise `UsageError` unless this machine can use NCCL."""
     if not torch.cuda.is_available():
-        why = (
-            "this build of torch has no CUDA support"
-            if torch.version.cuda is None
-            else "torch finds no usable GPU"
-        )
-        raise UsageError(f"transport nccl needs CUDA, but {why}", hint="use --transport tcp")
+        if torch.version.cuda is None:
+            reason = "this build of torch has no CUDA support"
+        else:
+            reason = "torch finds no usable GPU"
+        raise UsageError(f"transport nccl needs CUDA, but {reason}", hint="use --transport tcp")
     if not (dist.is_available() and dist.is_nccl_available()):
         raise UsageError(
             "transport nccl: this build of torch has no NCCL", hint="use --transport tcp"
@@ -548,12 +571,13 @@ def check_nccl() -> None:
 
 
 def check_device(name: str, device_type: str, parameters: Sequence[torch.Tensor]) -> None:
-    """Raise `UnsupportedInRingMode` unless all parameters are on one device of the type that a transport needs."""
+    """Raise `UnsupportedInRingMode` unless all parameters are on one device of the given type."""
     devices = {parameter.device for parameter in parameters}
-    if len(devices) != 1 or next(iter(devices)).type != device_type:
+    if [device.type for device in devices] != [device_type]:
+        locations = ", ".join(sorted(map(str, devices))) or "none"
         raise UnsupportedInRingMode(
             f"transport {name} needs all parameters on one {device_type} device, but they are on "
-            f"{', '.join(sorted(map(str, devices))) or 'none'}",
+            f"{locations}",
             hint=(
                 "move the model before ring.steps, or use --transport tcp, which supports any "
                 "combination of devices"

@@ -1,4 +1,7 @@
-"""Computes global means in a fixed order, so that they are bitwise identical for any assignment of micro-batches."""
+"""Computes the global means of metrics in a fixed order.
+
+The means are therefore bitwise identical for any assignment of micro-batches to workers.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,24 @@ def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
 
 
 def add(batches: Iterable[Sums]) -> dict[str, tuple[float, float]]:
-    """Return the total sum and weight of each metric over the micro-batches that logged it, sorted by name."""
+    """Return each metric's sum and weight over the micro-batches that logged it, sorted by name."""
     # The builtin `sum` compensates for rounding since Python 3.12, so its result depends on the
     # version.
     sums: dict[str, tuple[float, float]] = {}
     for batch in batches:
         for name, (total, weight) in batch.items():
-            before = sums.get(name)
-            sums[name] = (
-                (total, weight) if before is None else (before[0] + total, before[1] + weight)
-            )
+            if name in sums:
+                previous_total, previous_weight = sums[name]
+                sums[name] = (previous_total + total, previous_weight + weight)
+            else:
+                sums[name] = (total, weight)
     return dict(sorted(sums.items()))
 
 
 def means(sums: Sums) -> dict[str, float]:
     """Return the mean of each metric: its sum divided by its weight, or NaN if the weight is 0."""
-    return {name: total / weight if weight else math.nan for name, (total, weight) in sums.items()}
+    return {name: _mean(total, weight) for name, (total, weight) in sums.items()}
+
+
+def _mean(total: float, weight: float) -> float:
+    return total / weight if weight else math.nan

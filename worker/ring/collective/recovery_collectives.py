@@ -1,4 +1,4 @@
-"""The collectives used during recovery: an all-gather, and a broadcast of a stored all-reduce result."""
+"""The collectives of a recovery: an all-gather, and a broadcast of a stored all-reduce result."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from reknit.worker.reduction.flat_layout import Shape
 
 from .step_agreement import Committed
 
+# The two passes of an all-gather around the ring.
+_COLLECT = 1
+_DISTRIBUTE = 2
+
 
 def all_gather(
     place: int, size: int, previous: Link | None, following: Link | None, item: Any
@@ -26,15 +30,17 @@ def all_gather(
     if size == 1 or previous is None or following is None:
         return [item]
     if place == 0:
-        _send(following, 1, [item])
-        everything = _receive(previous, 1, size)
-        _send(following, 2, everything)
-        return everything
-    _send(following, 1, [*_receive(previous, 1, place), item])
-    everything = _receive(previous, 2, size)
+        _send(following, _COLLECT, [item])
+        items = _receive(previous, _COLLECT, count=size)
+        _send(following, _DISTRIBUTE, items)
+        return items
+
+    earlier_items = _receive(previous, _COLLECT, count=place)
+    _send(following, _COLLECT, [*earlier_items, item])
+    items = _receive(previous, _DISTRIBUTE, count=size)
     if place < size - 1:
-        _send(following, 2, everything)
-    return everything
+        _send(following, _DISTRIBUTE, items)
+    return items
 
 
 def _send(link: Link, lap: int, items: list[Any]) -> None:
@@ -48,10 +54,12 @@ def _receive(link: Link, lap: int, count: int) -> list[Any]:
             "previous",
             f"protocol error: received {header}, expected the all-gather message of round {lap}",
         )
+
     try:
         items = msgpack_codec.unpack(link.receive_payload(header))
     except WireError as error:
         raise LinkBroken("previous", str(error)) from error
+
     if not isinstance(items, list) or len(items) != count:
         raise LinkBroken(
             "previous",
@@ -62,7 +70,7 @@ def _receive(link: Link, lap: int, count: int) -> list[Any]:
 
 
 def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Shape) -> int:
-    """Resend a step's all-reduce result to the next worker, and return the sequence number of the last frame."""
+    """Resend a result to the next worker, and return the sequence number of the last frame."""
     payload = msgpack_codec.pack([msgpack_codec.encode(committed), shape.encode()])
     ticket = following.send(Kind.RESEND, committed.step, 0, 0, payload)
     for number, chunk in enumerate(shape.chunks(), 1):
@@ -75,11 +83,16 @@ def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Sh
 def receive_result(
     previous: Link, following: Link | None, step: int, take: Callable[[Shape], Buffer]
 ) -> tuple[Committed, int, Buffer, Shape]:
-    """Receive the resent all-reduce result of `step`, and forward it to the link `following` if that is given."""
+    """Receive the resent all-reduce result of `step`, and forward it to `following` if given.
+
+    Returns:
+        The step's metadata, the sequence number of the last forwarded frame (0 if there is none),
+        the buffer from `take` that contains the result, and its layout.
+    """
 
     def next_header(number: int) -> Header:
         header = previous.receive_header()
-        if header.kind is not Kind.RESEND or header.step != step or header.piece != number:
+        if (header.kind, header.step, header.piece) != (Kind.RESEND, step, number):
             raise LinkBroken(
                 "previous",
                 f"protocol error: received {header}, expected chunk {number} of the result of "
@@ -89,7 +102,10 @@ def receive_result(
 
     payload = previous.receive_payload(next_header(0))
     committed, shape = _decode_result_header(step, payload)
-    ticket = following.send(Kind.RESEND, step, 0, 0, payload) if following is not None else 0
+    ticket = 0
+    if following is not None:
+        ticket = following.send(Kind.RESEND, step, 0, 0, payload)
+
     buffer = take(shape)
     for number, chunk in enumerate(shape.chunks(), 1):
         header = next_header(number)
@@ -111,6 +127,7 @@ def _decode_result_header(step: int, payload: bytes) -> tuple[Committed, Shape]:
         shape = Shape.decode(shape)
     except (WireError, TypeError, ValueError) as error:
         raise LinkBroken("previous", f"invalid resent result: {error}") from error
+
     if committed.step != step:
         raise LinkBroken(
             "previous",

@@ -48,6 +48,8 @@ drawn.
 """
 NO_GRADIENT = -1
 """The gradient digest of a micro-batch in which no parameter has received a gradient."""
+NO_STEP = -1
+"""Stands for a missing step in the wire format. It is less than any real step."""
 
 Cause = Literal["", "contested", "chance", "kernels", "data", "machine", "unknown", "left out"]
 """The outcome of computing the same micro-batch slot several times and comparing the results.
@@ -92,7 +94,7 @@ class Attempt:
     new: bool = False
     # The step of the copy that a reference follows, or whose references a new worker has
     # reproduced.
-    since: int = -1
+    since: int = NO_STEP
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -109,11 +111,12 @@ class Verdict:
     in_batch: bool = False  # The micro-batches already differ before the script receives them.
     # The number of slots that several workers have computed, and that have passed the comparison.
     checked: int = 0
-    since: int = -1  # The latest `Attempt.since` of the new workers, or -1 if one of them has none.
+    # The latest `Attempt.since` of the new workers, or `NO_STEP` if one of them has none.
+    since: int = NO_STEP
 
     @property
     def commits(self) -> bool:
-        """Whether the comparison of redundantly computed micro-batches allows the step to be committed."""
+        """Whether the comparison allows the step to be committed."""
         return self.cause in ("", "chance", "kernels")
 
 
@@ -128,28 +131,33 @@ def is_audit_due(step: int, start_step: int = 0) -> bool:
     checks doubles after the initial steps, because differences in a script's untracked state can
     take many steps to appear.
     """
+    if step % INTERVAL == 0:
+        return True
     elapsed = step - start_step
-    return (
-        0 <= elapsed < INITIAL_STEPS
-        or (elapsed > 0 and elapsed.bit_count() == 1)
-        or step % INTERVAL == 0
-    )
+    if elapsed < 0:
+        return False
+    is_power_of_two = elapsed.bit_count() == 1
+    return elapsed < INITIAL_STEPS or is_power_of_two
 
 
 def select_checks(
     step: int, owners: Sequence[Range], used: int, start_step: int = 0
 ) -> tuple[Check, ...]:
-    """Choose, in rotation, the micro-batch of a peer that each worker recomputes for verification in a step."""
+    """Choose, in rotation, the micro-batch of a peer that each worker recomputes in a step."""
     if not is_audit_due(step, start_step):
         return ()
     turn = step % INTERVAL + step // INTERVAL
-    busy = [(r.worker, r.first, min(r.end, used)) for r in owners if r.first < min(r.end, used)]
-    distance = 1 + turn % (len(busy) - 1) if len(busy) > 1 else 0
-    found = []
-    for place, (checker, _, _) in enumerate(busy):
-        owner, first, end = busy[(place + distance) % len(busy)]
-        found.append(Check(first + turn % (end - first), owner, checker))
-    return tuple(found)
+    busy = [owner for owner in owners if owner.first < min(owner.end, used)]
+    distance = 0  # A single worker checks itself.
+    if len(busy) > 1:
+        distance = 1 + turn % (len(busy) - 1)
+
+    checks = []
+    for place, checker in enumerate(busy):
+        owner = busy[(place + distance) % len(busy)]
+        slots = range(owner.first, min(owner.end, used))
+        checks.append(Check(slots[turn % len(slots)], owner.worker, checker.worker))
+    return tuple(checks)
 
 
 def evaluate(
@@ -167,17 +175,21 @@ def evaluate(
     """
     if exact_gradients:
         return _compare(attempts, voters)
-    without_values = (
-        t if t.gradient == NO_GRADIENT else dataclasses.replace(t, gradient=1) for t in attempts
-    )
-    verdict = _compare(without_values, voters)
-    digests_per_slot = collections.Counter(
-        slot for slot, _ in {(t.slot, t.gradient) for t in attempts}
-    )
+
+    verdict = _compare(map(_without_gradient_value, attempts), voters)
+    distinct = {(attempt.slot, attempt.gradient) for attempt in attempts}
+    digests_per_slot = collections.Counter(slot for slot, _ in distinct)
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
     if verdict.cause or not differing:
         return verdict
     return Verdict("kernels", min(differing), right=voters[0], checked=verdict.checked)
+
+
+def _without_gradient_value(attempt: Attempt) -> Attempt:
+    """Return an attempt whose gradient digest only shows whether a gradient exists."""
+    if attempt.gradient == NO_GRADIENT:
+        return attempt
+    return dataclasses.replace(attempt, gradient=1)
 
 
 def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
@@ -186,63 +198,76 @@ def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
         by_slot[attempt.slot].append(attempt)
     if not by_slot:
         return AGREED
+
     drawn = by_slot.pop(ORDER, [])
     orders = {attempt.worker: attempt.batch for attempt in drawn}
     if len(set(orders.values())) > 1:
         reported = [worker for worker in voters if worker in orders]
-        return _outvote(
-            "data",
-            ORDER,
-            orders,
-            _majority(orders, reported, drawn) or orders[_find_reference_worker(drawn, reported)],
-            reported,
-            in_batch=True,
-        )
+        return _find_different_data(ORDER, orders, drawn, reported)
+
     contested = [slot for slot, group in sorted(by_slot.items()) if _is_contested(group, voters)]
     if not contested:
-        checked = sum(len({t.worker for t in group}) > 1 for group in by_slot.values())
-        starts = [t.since for group in by_slot.values() for t in group if t.new]
-        return Verdict(checked=checked, since=max(starts) if starts and min(starts) >= 0 else -1)
+        return _agreement(by_slot.values())
+
     # Prefer a slot for which all voters have made enough attempts.
-    counts = {slot: collections.Counter(t.worker for t in by_slot[slot]) for slot in contested}
-    complete = [
-        slot for slot in contested if all(counts[slot][worker] >= ATTEMPTS for worker in voters)
-    ]
-    if not complete:
-        return Verdict("contested", contested[0])
-    return _judge(complete[0], by_slot[complete[0]], voters)
+    for slot in contested:
+        counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
+        if all(counts[worker] >= ATTEMPTS for worker in voters):
+            return _judge(slot, by_slot[slot], voters)
+    return Verdict("contested", contested[0])
+
+
+def _agreement(attempts_by_slot: Iterable[Sequence[Attempt]]) -> Verdict:
+    """Return the verdict for slots whose attempts all agree."""
+    checked = 0
+    starts = []
+    for attempts in attempts_by_slot:
+        if len({attempt.worker for attempt in attempts}) > 1:
+            checked += 1
+        starts += [attempt.since for attempt in attempts if attempt.new]
+
+    if not starts or NO_STEP in starts:
+        return Verdict(checked=checked)
+    return Verdict(checked=checked, since=max(starts))
 
 
 def _is_contested(attempts: Sequence[Attempt], voters: Sequence[str]) -> bool:
-    if any(t.left_out for t in attempts) and not {t.worker for t in attempts} >= set(voters):
+    was_skipped = any(attempt.left_out for attempt in attempts)
+    workers = {attempt.worker for attempt in attempts}
+    if was_skipped and not workers.issuperset(voters):
         return True
-    return len({(t.batch, t.gradient) for t in attempts}) > 1
+    return len({(attempt.batch, attempt.gradient) for attempt in attempts}) > 1
 
 
 def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
-    failed = {t.worker for t in attempts if t.left_out}
-    if failed and not failed >= set(voters):
-        wrong = tuple(worker for worker in voters if worker in failed)
-        return Verdict(
-            "left out", slot, wrong, next(worker for worker in voters if worker not in failed)
-        )
-    batches = _by_worker(attempts, lambda t: t.batch)
+    """Determine why the attempts of a slot differ, after all voters have repeated it."""
+    failed = {attempt.worker for attempt in attempts if attempt.left_out}
+    if failed and not failed.issuperset(voters):
+        return _blame("left out", slot, failed, voters)
+
+    batches = _by_worker(attempts, lambda attempt: attempt.batch)
     if any(len(group) > 1 for group in batches.values()):
         return Verdict("chance", slot, right=voters[0], in_batch=True)
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
-        # Any dataset is acceptable, but all workers must use the same one.
-        right = (
-            _majority(digests, voters, attempts)
-            or digests[_find_reference_worker(attempts, voters)]
-        )
-        return _outvote("data", slot, digests, right, voters, in_batch=True)
+        return _find_different_data(slot, digests, attempts, voters)
     return _find_faulty_workers(slot, attempts, voters)
 
 
+def _find_different_data(
+    slot: int, digests: dict[str, int], attempts: Sequence[Attempt], voters: Sequence[str]
+) -> Verdict:
+    """Identify the workers whose data differs. Any dataset is acceptable if all workers use it."""
+    right = _majority(digests, voters, attempts)
+    if not right:
+        right = digests[_find_reference_worker(attempts, voters)]
+    wrong = [worker for worker in voters if digests[worker] != right]
+    return _blame("data", slot, wrong, voters)
+
+
 def _find_reference_worker(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
-    """Return the first of `voters` that has not joined recently, whose data therefore serves as the reference."""
-    new = {t.worker for t in attempts if t.new}
+    """Return the first voter that has not joined recently, whose data serves as the reference."""
+    new = {attempt.worker for attempt in attempts if attempt.new}
     return next((worker for worker in voters if worker not in new), voters[0])
 
 
@@ -252,64 +277,61 @@ def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequenc
     A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a
     joining worker whose results have never matched those of another worker is considered faulty.
     """
-    gradients = _by_worker(attempts, lambda t: t.gradient)
+    gradients = _by_worker(attempts, lambda attempt: attempt.gradient)
     stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}
     right = _majority(stable, voters, attempts)
     if right:
-        return _outvote("machine", slot, {w: stable.get(w, 0) for w in gradients}, right, voters)
+        wrong = [worker for worker in voters if stable.get(worker) != right]
+        return _blame("machine", slot, wrong, voters)
     if len(stable) < len(gradients):
         return Verdict("chance", slot, right=voters[0])
-    new = {t.worker for t in attempts if t.new}
-    return (
-        _evict(slot, new, voters)
-        if 0 < len(new) < len(gradients)
-        else Verdict("unknown", slot, tuple(voters))
-    )
+
+    new = {attempt.worker for attempt in attempts if attempt.new}
+    if 0 < len(new) < len(gradients):
+        return _blame("machine", slot, new, voters)
+    return Verdict("unknown", slot, tuple(voters))
 
 
-def _evict(slot: int, wrong: Collection[str], voters: Sequence[str]) -> Verdict:
-    right = next(worker for worker in voters if worker not in wrong)
-    return Verdict("machine", slot, tuple(worker for worker in voters if worker in wrong), right)
+def _blame(cause: Cause, slot: int, wrong: Collection[str], voters: Sequence[str]) -> Verdict:
+    """Return a verdict against some voters, which the first of the remaining voters reports."""
+    faulty = tuple(worker for worker in voters if worker in wrong)
+    correct = [worker for worker in voters if worker not in wrong]
+    return Verdict(cause, slot, wrong=faulty, right=correct[0], in_batch=cause == "data")
 
 
-def _by_worker(attempts: Sequence[Attempt], what: Callable[[Attempt], int]) -> dict[str, set[int]]:
-    found: dict[str, set[int]] = collections.defaultdict(set)
+def _by_worker(
+    attempts: Sequence[Attempt], digest_of: Callable[[Attempt], int]
+) -> dict[str, set[int]]:
+    digests: dict[str, set[int]] = collections.defaultdict(set)
     for attempt in attempts:
-        found[attempt.worker].add(what(attempt))
-    return found
+        digests[attempt.worker].add(digest_of(attempt))
+    return digests
 
 
 def _majority(digests: dict[str, int], voters: Collection[str], attempts: Iterable[Attempt]) -> int:
-    """Return the digest that more than half of the voting workers have computed, or 0 if there is none.
+    """Return the digest that more than half of the voters have computed, or 0 if there is none.
 
     Joining workers alone cannot outvote the workers that have trained so far, because they may all
     lack the same untracked state.
     """
-    most, count = max(
-        collections.Counter(digests.values()).items(), key=lambda item: item[1], default=(0, 0)
-    )
-    established = {digests[t.worker] for t in attempts if not t.new and t.worker in digests}
-    return most if 2 * count > len(voters) and (most in established or not established) else 0
+    if not digests:
+        return 0
+    winner, count = collections.Counter(digests.values()).most_common(1)[0]
+    if 2 * count <= len(voters):
+        return 0
 
-
-def _outvote(
-    cause: Cause,
-    slot: int,
-    digests: dict[str, int],
-    right: int,
-    voters: Sequence[str],
-    *,
-    in_batch: bool = False,
-) -> Verdict:
-    wrong = tuple(worker for worker in voters if digests[worker] != right)
-    return Verdict(cause, slot, wrong, next(w for w in voters if digests[w] == right), in_batch)
+    established = {attempt.worker for attempt in attempts if not attempt.new}
+    established_digests = {digest for worker, digest in digests.items() if worker in established}
+    if established_digests and winner not in established_digests:
+        return 0
+    return winner
 
 
 HINT = (
     "use at least three workers so that a majority can identify the faulty one; the run resumes "
     "from its latest checkpoint"
 )
-_SHOWN = 8
+_MAX_SAMPLES_SHOWN = 8
 _GRADIENT_HINT = (
     "Check whether the script depends on untracked state (declare it in State), a file, the "
     "time, an environment variable or ring.id. If it does not, test the CPU and memory of that "
@@ -323,13 +345,17 @@ _KERNELS_HINT = (
 )
 
 
-def describe(verdict: Verdict, step: int, samples: Sequence[int], *, compared: int = -1) -> str:
-    """Return a message for the user that explains why redundant computations of a micro-batch differed.
+def describe(
+    verdict: Verdict, step: int, samples: Sequence[int], *, compared: int = NO_STEP
+) -> str:
+    """Return a message that explains why redundant computations of a micro-batch differed.
 
     Args:
-        compared: The latest earlier step in which slots were compared, or -1.
+        compared: The latest earlier step in which slots were compared.
     """
-    ids = ", ".join(map(str, samples[:_SHOWN])) + (", …" if len(samples) > _SHOWN else "")
+    ids = ", ".join(map(str, samples[:_MAX_SAMPLES_SHOWN]))
+    if len(samples) > _MAX_SAMPLES_SHOWN:
+        ids += ", …"
     slot = f"slot {verdict.slot} of step {step} (samples {ids})"
     wrong = ", ".join(verdict.wrong)
     if verdict.slot == ORDER:
@@ -366,23 +392,26 @@ def _describe_nondeterminism(verdict: Verdict, slot: str) -> str:
     """Return the message for a difference that no worker is at fault for."""
     if verdict.cause == "kernels":
         return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
-    in_batch = verdict.in_batch
-    what = "micro-batches are" if in_batch else "gradients are"
-    kernels = (
-        ""
-        if in_batch
-        else ". If the script does neither, one of its operations has a nondeterministic kernel"
-    )
+
+    if verdict.in_batch:
+        subject = "micro-batches"
+        kernels = ""
+    else:
+        subject = "gradients"
+        kernels = (
+            ". If the script does neither, one of its operations has a nondeterministic kernel"
+        )
+
     return (
-        f"{what} not reproducible: {slot} differs each time it is computed. The script uses its "
-        "own random generator or keeps its own state. Create the generator for each sample or "
+        f"{subject} are not reproducible: {slot} differs each time it is computed. The script uses "
+        "its own random generator or keeps its own state. Create the generator for each sample or "
         "micro-batch from the slot's seed: "
         f"numpy.random.default_rng(torch.initial_seed()){kernels}"
     )
 
 
 def _unverified_steps(verdict: Verdict, step: int, compared: int) -> str:
-    """Return a sentence that lists the committed steps in which a faulty worker's gradients were not verified."""
+    """Return a sentence that lists the committed steps with unverified, suspect gradients."""
     if step - compared < 2:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""The transport of ring mode that adds the gradients on reduction servers if the workers agree to use them.
+"""A transport that adds the gradients on reduction servers if the workers agree to use them.
 
 The trailer, the control message and the agreement on the servers use the ring's own links. A failed
 server therefore never breaks the ring: the workers add its chunks again in the same all-reduce.
@@ -11,6 +11,7 @@ the next step.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,7 +33,7 @@ from reknit.worker.reduction.plan import Workload
 
 from .all_reduce import Reduction
 from .recovery_collectives import all_gather
-from .step_agreement import StepDecision
+from .step_agreement import StepDecision, StepRequests
 from .transport import TcpTransport, Transport
 
 
@@ -69,7 +70,7 @@ class _RingPeers:
 
 
 class ServerTransport:
-    """Runs the all-reduce through reduction servers when they are selected, and over the ring otherwise.
+    """Runs the all-reduce through reduction servers if any are selected, or else over the ring.
 
     Args:
         exchange: The connections to the servers and the agreement on them.
@@ -95,29 +96,32 @@ class ServerTransport:
 
     @property
     def needs_complete_slots(self) -> bool:
-        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
-        return self._ring.needs_complete_slots and not (self._must_agree or self._exchange.shares)
+        """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
+        return self._ring.needs_complete_slots and not self._may_use_servers
+
+    @property
+    def _may_use_servers(self) -> bool:
+        return self._must_agree or bool(self._exchange.shares)
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash."""
         exchange = self._exchange
-        requests = work.requests
         if self._peers is None or self._peers.previous is not work.previous:
             self._peers = _RingPeers(work.previous, work.following, work.route.size)
             self._owners = ()
             self._must_agree = False
             exchange.use(self._peers, LinkMonitor(work.previous, work.following, self._interrupted))
         self._peers.rank = work.route.place
-        work.requests = lambda: (
-            replace(requests(), servers=True) if exchange.is_outdated else requests()
-        )
+        work.requests = functools.partial(self._flag_changed_servers, work.requests)
+
+        is_complete = False
         try:
-            is_complete = (self._must_agree or bool(exchange.shares)) and self._reduce_gradients(
-                work
-            )
+            if self._may_use_servers:
+                is_complete = self._reduce_gradients(work)
         except BaseException:
             exchange.cancel()
             raise
+
         if is_complete:
             self._ring.close()  # Its mappings could keep the memory of a dead worker allocated.
             digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
@@ -125,12 +129,22 @@ class ServerTransport:
             decision, chain = work.conclude(digest, sent=b"", received=b"")
         else:
             decision, chain = self._ring.reduce(work)
+        self._follow(decision)
+        return decision, chain
+
+    def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
+        if self._exchange.is_outdated:
+            return replace(requests(), servers=True)
+        return requests()
+
+    def _follow(self, decision: StepDecision) -> None:
+        """Determine whether the next step needs a new agreement on the servers."""
         # A step that is not committed may be repeated with other owners than those in the control
         # message.
         keeps_owners = decision.commits and decision.owners == self._owners
-        self._must_agree = decision.servers or (exchange.has_servers and not keeps_owners)
+        roles_change = self._exchange.has_servers and not keeps_owners
+        self._must_agree = decision.servers or roles_change
         self._owners = decision.owners if decision.commits else ()
-        return decision, chain
 
     def close(self) -> None:
         """Close the connections to the servers."""
@@ -139,7 +153,7 @@ class ServerTransport:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction) -> bool:
-        """Write the sum of the gradients to the result, or return False if no servers are left to compute it."""
+        """Write the sum of the gradients to the result, or return False if no servers are left."""
         exchange = self._exchange
         work.assemble()
         slots = range(work.route.before, work.route.before + work.route.own)
@@ -148,6 +162,7 @@ class ServerTransport:
             exchange.agree(slots, workload)
         if not exchange.shares:
             return False
+
         assert exchange.slots == slots
         missing = exchange.split(work.shape)
         failed = frozenset[str]()
@@ -163,7 +178,7 @@ class ServerTransport:
 
 
 def _upload(work: Reduction, transfer: Transfer) -> None:
-    """Combine this worker's gradients with the terms of its node, and pass them to the servers or the next worker."""
+    """Add this worker's gradients to its node's terms, and upload or forward the sums."""
     role = transfer.role
     for number, chunk in enumerate(transfer.chunks):
         terms = [(slots, np.empty(chunk.nbytes, np.uint8)) for slots in role.incoming]
@@ -177,19 +192,20 @@ def _upload(work: Reduction, transfer: Transfer) -> None:
         transfer.upload(chunk, [_sum(work, chunk, terms, slots) for slots in role.uploads])
         for slots in role.outgoing:
             assert work.following is not None
-            work.following.send(
-                Kind.REDUCE, work.step, number, slots.stop, _sum(work, chunk, terms, slots).data
-            )
+            partial_sum = _sum(work, chunk, terms, slots)
+            work.following.send(Kind.REDUCE, work.step, number, slots.stop, partial_sum.data)
 
 
 def _sum(
     work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], slots: range
 ) -> Buffer:
     """Add those terms that lie within `slots`. A single term is returned without a copy."""
-    within = [(term, values) for term, values in terms if term.start in slots]
-    return work.blocks.sum(
-        within, lambda left, right, _target: add(chunk.dtype, left, right, np.empty_like(left))
-    )
+
+    def add_terms(left: Buffer, right: Buffer, _target: object) -> Buffer:
+        return add(chunk.dtype, left, right, np.empty_like(left))
+
+    selected = [(term, values) for term, values in terms if term.start in slots]
+    return work.blocks.sum(selected, add_terms)
 
 
 def _download(work: Reduction, transfer: Transfer) -> None:
@@ -202,6 +218,7 @@ def _download(work: Reduction, transfer: Transfer) -> None:
         for chunk in reversed(transfer.chunks):
             transfer.wait(chunk)
         return
+
     for number, chunk in enumerate(transfer.chunks):
         values = work.result[chunk.start : chunk.end]
         if transfer.role.downloads:
@@ -211,15 +228,16 @@ def _download(work: Reduction, transfer: Transfer) -> None:
             has_arrived = _receive(work.previous, (Kind.FINAL, work.step, number), values)
         if transfer.role.forwards:
             assert work.following is not None
-            work.following.send(
-                Kind.FINAL, work.step, number, work.slots, values.data if has_arrived else b""
-            )
+            payload = values.data if has_arrived else b""
+            work.following.send(Kind.FINAL, work.step, number, work.slots, payload)
 
 
 def _receive(link: Link, expected: tuple[Kind, int, int], into: Buffer) -> bool:
-    """Receive the frame with the expected kind, step and chunk, and return whether it has a payload."""
+    """Receive the frame with the expected kind, step and chunk. Return False if it is empty."""
     header = link.receive_header()
-    sizes = (0, into.nbytes) if expected[0] is Kind.FINAL else (into.nbytes,)
+    sizes = [into.nbytes]
+    if header.kind is Kind.FINAL:
+        sizes.append(0)
     if (header.kind, header.step, header.piece) != expected or header.length not in sizes:
         raise LinkBroken(
             "previous",

@@ -7,6 +7,7 @@ and needs no message when a buffer is allocated or freed. Only the owner writes 
 from __future__ import annotations
 
 import contextlib
+import math
 import mmap
 import os
 import secrets
@@ -23,7 +24,7 @@ _ALIGNMENT = 2 << 20  # The size of a huge page.
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
-    """Tells a process on the same host where to find a worker's shared buffers."""
+    """The location of a worker's shared buffers, for the processes on the same host."""
 
     pid: int
     descriptor: int
@@ -43,7 +44,7 @@ class SharedBuffers:
         name = f"reknit-gradients-{secrets.token_hex(12)}"
         descriptor = memfd.create(name, sealable=True)
         weakref.finalize(self, os.close, descriptor)
-        # Only the pages of buffers use memory. The excess leaves room for the gaps between buffers
+        # Only the pages of buffers use memory. The excess allows for the gaps between buffers
         # of different sizes.
         os.ftruncate(descriptor, 2 * os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE)
         memfd.add_seals(descriptor, memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_SEAL)
@@ -58,7 +59,8 @@ class SharedBuffers:
 
         Raises `MemoryError` if the buffers would exceed the host's memory.
         """
-        aligned = max(1, -(-size // _ALIGNMENT)) * _ALIGNMENT
+        pages = max(1, math.ceil(size / _ALIGNMENT))
+        aligned = pages * _ALIGNMENT
         with self._lock:
             offset = 0
             for start, length in sorted(self._extents.copy().values()):
@@ -69,23 +71,27 @@ class SharedBuffers:
                 raise MemoryError(f"failed to allocate a gradient buffer of {size} bytes")
             buffer = np.frombuffer(self._memory, np.uint8, size, offset)
             self._extents[id(buffer)] = offset, aligned
-        weakref.finalize(buffer, self._free, id(buffer)).atexit = False
+
+        finalizer = weakref.finalize(buffer, self._free, id(buffer))
+        finalizer.atexit = False
         return buffer
 
     def offset_of(self, buffer: Buffer) -> int:
         """Return the position of a buffer from `allocate` in the memory that `map_peer` returns."""
-        return self._extents[id(buffer)][0]
+        offset, _ = self._extents[id(buffer)]
+        return offset
 
     def _free(self, key: int) -> None:
         # The garbage collector can call this while the lock is held. A forked child must not free
         # its parent's memory.
         if os.getpid() == self.address.pid:
-            self._memory.madvise(mmap.MADV_REMOVE, *self._extents[key])
+            offset, length = self._extents[key]
+            self._memory.madvise(mmap.MADV_REMOVE, offset, length)
             del self._extents[key]
 
 
 def map_peer(address: Address) -> Buffer | None:
-    """Return a read-only view of another worker's shared buffers, or None if this process cannot reach them."""
+    """Return a read-only view of another worker's shared buffers, or None if it is unreachable."""
     path = f"/proc/{address.pid}/fd/{address.descriptor}"
     try:
         if not os.readlink(path).startswith(f"/memfd:{address.name}"):  # noqa: PTH115

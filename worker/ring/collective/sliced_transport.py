@@ -20,6 +20,7 @@ docs/design/ring-worker.md.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 
 import msgspec
@@ -48,6 +49,11 @@ _ALIGNMENT = 4096  # The unit of a slice in bytes. A smaller section is not wort
 _HASH_BYTES = 8
 _SPIN_SECONDS = 0.002  # Workers usually reach an exchange within this time of each other.
 
+# The three exchanges of a step.
+_OFFERS = 1
+_REQUESTS = 2
+_HASHES = 3
+
 
 class _Offer(msgspec.Struct, frozen=True, array_like=True):
     """The offsets of one worker's buffers for a step."""
@@ -59,7 +65,7 @@ class _Offer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SlicedTransport:
-    """Adds the gradients in shared memory if all workers can read each other's buffers, and over the ring otherwise.
+    """Adds the gradients in shared memory if all workers can map it, or else over the ring.
 
     Args:
         buffers: The allocator of this worker's sums and results, or None if they are not in shared
@@ -70,35 +76,37 @@ class SlicedTransport:
         self._buffers = buffers
         self._cpus = usable_cores()
         self._link: Link | None = None  # It identifies the current ring.
-        # Those of all workers by name, or empty if some are unreachable.
+        # The buffers of all workers by name, or empty if some are unreachable.
         self._memories: dict[str, Buffer] = {}
         # The mappings of the previous ring are kept until the second step.
         self._retired: dict[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
-        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed."""
+        """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
         return self._link is None or bool(self._memories)
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash."""
         if work.previous is self._link:
             self._retired = {}
         else:
             # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
-            self._link, self._retired = work.previous, self._memories
-            self._memories = {} if work.previous is None else self._agree(work)
+            self._link = work.previous
+            self._retired = self._memories
+            self._memories = self._agree(work)
         if not self._memories or work.route.last == 0:
             return work.run()
+
         assert work.previous is not None
         offer = self._offer(work)
-        # Spinning needs a CPU of its own. The training thread of a worker without slots may be
+        # Spinning needs a dedicated CPU. The training thread of a worker without slots may be
         # catching up.
         spins = bool(offer.sums) and work.route.size <= self._cpus
-        with work.previous.spinning(_SPIN_SECONDS if spins else 0.0):
-            offers = [
-                _decode(payload) for payload in _exchange(work, 1, msgpack_codec.encode(offer))
-            ]
+        spin_seconds = _SPIN_SECONDS if spins else 0.0
+        with work.previous.spinning(spin_seconds):
+            payloads = _exchange(work, _OFFERS, msgpack_codec.encode(offer))
+            offers = [_decode(payload) for payload in payloads]
             if not any(offer.has_new_shape for offer in offers):
                 return self._reduce(work, offers)
         # The ring announces the new layout, or reports that the workers' layouts differ.
@@ -115,42 +123,52 @@ class SlicedTransport:
 
     def _agree(self, work: Reduction) -> dict[str, Buffer]:
         """Map the buffers of all workers, and return them if every worker has succeeded."""
-        assert work.previous is not None
+        if work.previous is None:
+            return {}
         gather = functools.partial(
             all_gather, work.route.place, work.route.size, work.previous, work.following
         )
-        buffers = self._buffers if work.previous.uses_shared_memory(MIN_PAYLOAD) else None
-        items = gather(None if buffers is None else msgspec.to_builtins(buffers.address))
-        if None in items:
+
+        address = None
+        if self._buffers is not None and work.previous.uses_shared_memory(MIN_PAYLOAD):
+            address = msgspec.to_builtins(self._buffers.address)
+        addresses = gather(address)
+        if None in addresses:
             return {}
-        addresses = msgspec.convert(items, list[Address])
-        found = {
-            a.name: self._memories[a.name] if a.name in self._memories else map_peer(a)
-            for a in addresses
-        }
-        memories = {name: memory for name, memory in found.items() if memory is not None}
-        layouts = gather(
-            xxhash.xxh3_128_digest(work.shape.encode()) if len(memories) == len(addresses) else None
-        )
+
+        memories = self._map_reachable(msgspec.convert(addresses, list[Address]))
+        layout = None
+        if len(memories) == len(addresses):
+            layout = xxhash.xxh3_128_digest(work.shape.encode())
+        layouts = gather(layout)
         if None in layouts:
             return {}
+
         # A layout that all workers know needs no announcement.
-        work.announce_shape &= len(set(layouts)) > 1
+        if len(set(layouts)) == 1:
+            work.announce_shape = False
+        return memories
+
+    def _map_reachable(self, addresses: Sequence[Address]) -> dict[str, Buffer]:
+        memories = {}
+        for address in addresses:
+            memory = self._memories.get(address.name)
+            if memory is None:
+                memory = map_peer(address)
+            if memory is not None:
+                memories[address.name] = memory
         return memories
 
     def _offer(self, work: Reduction) -> _Offer:
         buffers = self._buffers
         assert buffers is not None
         own = work.complete_sums() if work.route.own else ()
-        has_changed = (
-            bool(own) and work.own_shape is not None and not work.own_shape().matches(work.shape)
-        )
-        sums = tuple((item.first, item.end, buffers.offset_of(item.buffer)) for item in own)
+        has_changed = bool(own) and not work.local_shape().matches(work.shape)
         return _Offer(
-            buffers.address.name,
-            buffers.offset_of(work.result),
-            sums,
-            has_changed or work.announce_shape,
+            name=buffers.address.name,
+            result=buffers.offset_of(work.result),
+            sums=tuple((item.first, item.end, buffers.offset_of(item.buffer)) for item in own),
+            has_new_shape=has_changed or work.announce_shape,
         )
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
@@ -159,16 +177,16 @@ class SlicedTransport:
         place = work.route.place
         memories = self._memories
         terms = [
-            (range(first, end), memories[o.name][offset:])
-            for o in offers
-            for first, end, offset in o.sums
+            (range(first, end), memories[offer.name][offset:])
+            for offer in offers
+            for first, end, offset in offer.sums
         ]
-        slices = _slices(
-            work.shape.sections, tuple(adder for adder, offer in enumerate(offers) if offer.sums)
-        )
+        adders = tuple(adder for adder, offer in enumerate(offers) if offer.sums)
+        slices = _slices(work.shape.sections, adders)
         for adder, chunk in slices:
             if adder == place:
                 _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
+
         requests = _exchange_requests(work)
         results = [memories[offer.name][offer.result :] for offer in offers]
         digest = xxhash.xxh3_64(work.chain.to_bytes(_HASH_BYTES, "little"))
@@ -177,17 +195,24 @@ class SlicedTransport:
             if adder != place:
                 values[:] = results[adder][chunk.start : chunk.end]
             digest.update(values.data)
-        return _exchange_decision(work, requests, digest.intdigest()), digest.intdigest()
+
+        chain = digest.intdigest()
+        return _exchange_decision(work, requests, chain), chain
 
 
 def _exchange_requests(work: Reduction) -> list[StepRequests]:
     """Return the requests of the active workers. All slices are complete afterward."""
     route = work.route
-    own = work.requests() if route.place <= route.last else None
-    payloads = _exchange(work, 2, b"" if own is None else step_agreement.encode(own))
-    # Only the last active worker needs all requests. The others compare their digests with those of
-    # the first.
-    needed = payloads[: route.last + 1] if route.place == route.last else payloads[:1]
+    own = None
+    message = b""
+    if route.place <= route.last:
+        own = work.requests()
+        message = step_agreement.encode(own)
+    payloads = _exchange(work, _REQUESTS, message)
+
+    # Only the last active worker needs all requests. Each worker compares its digests with those of
+    # the first worker.
+    needed = payloads[: route.last + 1] if route.is_last else payloads[:1]
     requests = [decode_control(payload, StepRequests) for payload in needed]
     if own is not None:
         compare_digests(
@@ -199,19 +224,18 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
 def _exchange_decision(
     work: Reduction, requests: Sequence[StepRequests], after: int
 ) -> StepDecision:
-    """Return the decision for the step if all active workers have a result with the rolling hash `after`."""
+    """Return the step's decision, provided that all active workers have the hash `after`."""
     route = work.route
     own = after.to_bytes(_HASH_BYTES, "little")
-    decision = None
-    if route.place == route.last:
+    if route.is_last:
+        merged = functools.reduce(step_agreement.merge, requests)
         # `after` is part of the stored decision, which must not depend on the transport.
-        decision = replace(
-            work.decide(functools.reduce(step_agreement.merge, requests)), after=after
-        )
-    payloads = _exchange(
-        work, 3, own if decision is None else own + step_agreement.encode(decision)
-    )
-    decision = decision or decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)
+        decision = replace(work.decide(merged), after=after)
+        payloads = _exchange(work, _HASHES, own + step_agreement.encode(decision))
+    else:
+        payloads = _exchange(work, _HASHES, own)
+        decision = decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)
+
     compare_digests(decision, work.step, chain=work.chain, weights=0)
     if any(not payload.startswith(own) for payload in payloads[: route.last + 1]):
         reason = (
@@ -232,13 +256,14 @@ def _slices(
     """
     chunks = []
     for section in sections:
-        share = -(-(section.end - section.start) // (len(adders) * _ALIGNMENT)) * _ALIGNMENT
+        units = math.ceil((section.end - section.start) / _ALIGNMENT)
+        share = math.ceil(units / len(adders)) * _ALIGNMENT
         for number, adder in enumerate(adders):
             start = section.start + number * share
             end = min(start + share, section.end)
             chunks += [
-                (adder, Chunk(section.dtype, at, min(at + PIECE, end)))
-                for at in range(start, end, PIECE)
+                (adder, Chunk(section.dtype, offset, min(offset + PIECE, end)))
+                for offset in range(start, end, PIECE)
             ]
     return tuple(chunks)
 
@@ -247,9 +272,8 @@ def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], ou
     """Write the canonical sum of one chunk of the terms to `out`."""
 
     def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-        return addition.add(
-            chunk.dtype, left, right, out if target == "total" else np.empty_like(out)
-        )
+        destination = out if target == "total" else np.empty_like(out)
+        return addition.add(chunk.dtype, left, right, destination)
 
     total = blocks.sum([(slots, memory[chunk.start : chunk.end]) for slots, memory in terms], add)
     if total is not out:
@@ -259,7 +283,7 @@ def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], ou
 def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
     """All-gather one payload from each worker, ordered by place.
 
-    All workers send at once, to save a lap.
+    All workers send simultaneously, which saves one pass around the ring.
     """
     previous = work.previous
     following = work.following
@@ -270,17 +294,14 @@ def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
     for hop in range(1, route.size):
         following.send(Kind.TOKEN, work.step, number, hop, payload)
         header = previous.receive_header()
-        if (header.kind, header.step, header.piece, header.coverage) != (
-            Kind.TOKEN,
-            work.step,
-            number,
-            hop,
-        ):
+        expected = (Kind.TOKEN, work.step, number, hop)
+        if (header.kind, header.step, header.piece, header.coverage) != expected:
             raise LinkBroken(
                 "previous",
                 f"protocol error: received {header} in exchange {number} of step {work.step}",
             )
-        payload = payloads[route.place - hop] = previous.receive_payload(header)
+        payload = previous.receive_payload(header)
+        payloads[route.place - hop] = payload
     return payloads
 
 

@@ -1,4 +1,4 @@
-"""The control message that workers exchange after each all-reduce to agree on checkpoints and other actions.
+"""The control message that ends each all-reduce, in which the workers agree on the next step.
 
 Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that
 computed the last micro-batch derives a decision from them (`decide`), which is sent to all workers
@@ -32,14 +32,27 @@ NEVER = 1 << 62
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """An assignment of micro-batch slots to workers.
-
-    Plans are ordered by generation and then by version.
-    """
+    """An assignment of micro-batch slots to workers."""
 
     generation: int
     version: int
     ranges: tuple[Range, ...]
+
+    @property
+    def revision(self) -> tuple[int, int]:
+        """The key that orders plans from the earliest to the latest."""
+        return self.generation, self.version
+
+
+def nonempty_ranges(ranges: Sequence[Range]) -> tuple[Range, ...]:
+    """Return the ranges of an assignment that contain slots."""
+    return tuple(owner for owner in ranges if owner.first < owner.end)
+
+
+def busy_workers(ranges: Sequence[Range], used: int | None = None) -> list[str]:
+    """Return the workers that own slots. With `used`, only that many leading slots count."""
+    owners = nonempty_ranges(ranges)
+    return [owner.worker for owner in owners if used is None or owner.first < used]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +82,7 @@ class SaveActivity(enum.IntEnum):
 
 
 class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one or several workers know about the run's checkpoints, which are identified by their numbers of steps."""
+    """What some workers know about the run's checkpoints, identified by their step counts."""
 
     taken: int = 0  # The latest checkpoint that was started.
     saved: int = 0  # The latest checkpoint that was committed.
@@ -94,7 +107,7 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The requests and digests that the workers add to the control message at the end of each all-reduce."""
+    """The requests and digests that the workers add to the control message."""
 
     plan: Plan | None = None  # The latest plan that a worker has received.
     leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
@@ -129,7 +142,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The workers' joint decision at the end of a step, such as whether to take a checkpoint or to stop.
+    """The workers' joint decision at the end of a step, such as to take a checkpoint or to stop.
 
     Checkpoints store it as part of `Committed`, so its encoded field names must not change.
     """
@@ -190,34 +203,34 @@ class Committed(msgspec.Struct, frozen=True):
     dead: int = 0  # The number of members of that generation that the ring bypassed.
 
 
-def merge(a: StepRequests, b: StepRequests) -> StepRequests:
+def merge(left: StepRequests, right: StepRequests) -> StepRequests:
     """Combine the control message contributions of two workers.
 
     The order of the arguments does not matter.
     """
-    candidates = [p for p in (a.plan, b.plan) if p is not None]
-    latest = max(candidates, key=lambda p: (p.generation, p.version), default=None)
+    plans = [plan for plan in (left.plan, right.plan) if plan is not None]
+    references = [attempt for attempt in (left.reference, right.reference) if attempt is not None]
     return StepRequests(
-        plan=latest,
-        leaving=a.leaving | b.leaving,
-        saving=a.saving.merge(b.saving),
-        ledger=max(a.ledger, b.ledger),
-        chain=a.chain,
-        weights=a.weights,
-        state=a.state,
-        notes=tuple(sorted((*a.notes, *b.notes), key=lambda note: note.slot)),
-        switch=min(a.switch, b.switch),  # All active workers must have received the generation.
-        has_joining_worker=a.has_joining_worker or b.has_joining_worker,
-        stopping=a.stopping or b.stopping,
-        attempts=(*a.attempts, *b.attempts),
-        exact_gradients=a.exact_gradients and b.exact_gradients,
-        left_loop=a.left_loop | b.left_loop,
-        left_since=min(a.left_since, b.left_since),
-        runs_since=min(a.runs_since, b.runs_since),
-        servers=a.servers or b.servers,
-        reference=min(
-            filter(None, (a.reference, b.reference)), key=lambda attempt: attempt.slot, default=None
-        ),
+        plan=max(plans, key=lambda plan: plan.revision, default=None),
+        leaving=left.leaving | right.leaving,
+        saving=left.saving.merge(right.saving),
+        ledger=max(left.ledger, right.ledger),
+        chain=left.chain,
+        weights=left.weights,
+        state=left.state,
+        notes=tuple(sorted((*left.notes, *right.notes), key=lambda note: note.slot)),
+        switch=min(
+            left.switch, right.switch
+        ),  # All active workers must have received the generation.
+        has_joining_worker=left.has_joining_worker or right.has_joining_worker,
+        stopping=left.stopping or right.stopping,
+        attempts=(*left.attempts, *right.attempts),
+        exact_gradients=left.exact_gradients and right.exact_gradients,
+        left_loop=left.left_loop | right.left_loop,
+        left_since=min(left.left_since, right.left_since),
+        runs_since=min(left.runs_since, right.runs_since),
+        servers=left.servers or right.servers,
+        reference=min(references, key=lambda attempt: attempt.slot, default=None),
     )
 
 
@@ -232,7 +245,7 @@ def decide(
     used: int | None = None,  # The number of slots that contain samples. By default all slots do.
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> StepDecision:
-    """Assign the micro-batch slots of the next step, and grant or defer the workers' other requests.
+    """Assign the slots of the next step, and grant or defer the workers' other requests.
 
     A new assignment from the shards service is used only if it `is_applicable`. The slots of
     leaving workers go to the remaining workers. If all workers leave, the run stops after this
@@ -247,42 +260,54 @@ def decide(
     ranges = tuple(owners)
     if requests.plan is not None and is_applicable(requests.plan, slots, generation, ring, ring):
         ranges = requests.plan.ranges
-    busy = [r.worker for r in ranges if r.end > r.first]
-    staying = [w for w in busy if w not in requests.leaving]
+
+    remaining = [worker for worker in ring if worker not in requests.leaving]
+    busy = busy_workers(ranges)
+    staying = [worker for worker in busy if worker not in requests.leaving]
     if not staying and not requests.stopping:  # A stopping run needs no successors.
-        staying = [w for w in ring if w in current and w not in requests.leaving]
-    syncing = requests.has_joining_worker or any(
-        w not in current and w not in requests.leaving for w in ring
-    )
-    # A stream's epoch has ended.
-    ended = sum(note.lane is not None and note.lane.ended for note in requests.notes) == slots
-    accumulates = not ended and any(note.accumulates for note in requests.notes)
-    stop = not staying and not accumulates and (requests.stopping or not syncing)
+        staying = [worker for worker in remaining if worker in current]
+
+    accumulates = _accumulates(requests.notes, slots)
+    stop = False
+    if not staying and not accumulates:
+        is_syncing = any(worker not in current for worker in remaining)
+        is_state_needed = requests.has_joining_worker or is_syncing
+        stop = requests.stopping or not is_state_needed
+
     saving = requests.saving
+    leaving = requests.leaving
     is_due = saving.is_due
     is_awaited = saving.awaited > saving.saved and not requests.stopping
+    must_save_first = is_awaited and too_few(remaining)
     if stop:
         ranges = ()
-    elif not staying or (is_awaited and too_few([w for w in ring if w not in requests.leaving])):
-        requests = msgspec.structs.replace(requests, leaving=frozenset())
-        is_due |= saving.awaited > saving.taken
-    elif len(staying) < len(busy) or not set(staying) <= set(busy):
+    elif not staying or must_save_first:
+        leaving = frozenset()
+        if saving.awaited > saving.taken:
+            is_due = True
+    elif staying != busy:
         ranges = micro_batch_assignment.split(slots, staying)
+
+    # A run that stops saves its final state in any case.
+    is_ending = stop or requests.stopping
+    can_save = saving.activity is SaveActivity.IDLE and not accumulates
+    switch = 0
+    if requests.switch > generation and not stop:
+        switch = requests.switch
+
     metrics = add(note.metrics for note in requests.notes)
+    voters = busy_workers(owners, used)
     return StepDecision(
-        owners=tuple(r for r in ranges if r.end > r.first),
-        leaving=requests.leaving,
-        # A run that stops saves its final state in any case.
-        checkpoint=is_due
-        and saving.activity is SaveActivity.IDLE
-        and not (stop or requests.stopping or accumulates),
+        owners=nonempty_ranges(ranges),
+        leaving=leaving,
+        checkpoint=is_due and can_save and not is_ending,
         saving=saving,
         ledger=requests.ledger,
         stop=stop,
         chain=requests.chain,
         weights=requests.weights,
         state=requests.state,
-        switch=requests.switch if requests.switch > generation and not stop else 0,
+        switch=switch,
         metrics=means(metrics),
         weights_of_metrics=tuple(weight for _, weight in metrics.values()),
         accumulates=accumulates,
@@ -290,30 +315,34 @@ def decide(
         reference=requests.reference,
         nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
         lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
-        audit=audit.evaluate(
-            requests.attempts,
-            [r.worker for r in owners if r.first < min(r.end, slots if used is None else used)],
-            exact_gradients=requests.exact_gradients,
-        ),
+        audit=audit.evaluate(requests.attempts, voters, exact_gradients=requests.exact_gradients),
     )
+
+
+def _accumulates(notes: Sequence[SlotNote], slots: int) -> bool:
+    """Return whether another round of slots follows. The end of a stream's epoch prevents that."""
+    ended = [note for note in notes if note.lane is not None and note.lane.ended]
+    if len(ended) == slots:
+        return False
+    return any(note.accumulates for note in notes)
 
 
 def is_applicable(
     plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]
 ) -> bool:
-    """Return whether a micro-batch assignment is valid for this generation, its workers and their ring order."""
-    order = {worker: place for place, worker in enumerate(ring)}
-    busy = [r.worker for r in plan.ranges if r.end > r.first]
-    return (
-        plan.generation == generation
-        and micro_batch_assignment.covers(plan.ranges, slots)
-        and all(w in order and w in current for w in busy)
-        and [order[w] for w in busy] == sorted(order[w] for w in busy)
-        and len(set(busy)) == len(busy)
-    )
+    """Return whether an assignment is valid for this generation, its workers and their order."""
+    if plan.generation != generation:
+        return False
+    if not micro_batch_assignment.covers(plan.ranges, slots):
+        return False
+
+    # Each busy worker must be an up-to-date member, and must occur once and in ring order.
+    busy = busy_workers(plan.ranges)
+    eligible = set(busy).intersection(current)
+    return busy == [worker for worker in ring if worker in eligible]
 
 
-# ----------------------------------------------------------------------------------------------------- Serialization
+# ------------------------------------------------------------------------------------ Serialization
 
 _HEADS = {
     kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1]
@@ -331,17 +360,19 @@ def encode(control: StepRequests | StepDecision) -> bytes:
 
 def decode(data: bytes) -> StepRequests | StepDecision:
     """Deserialize a control message. Raises `WireError` if the data is invalid."""
-    for kind, head in _HEADS.items():
-        if data.startswith(head):
-            return msgpack_codec.decode(data[len(head) :], kind)
+    for kind, prefix in _HEADS.items():
+        if data.startswith(prefix):
+            return msgpack_codec.decode(data[len(prefix) :], kind)
     raise WireError("not a control message")
 
 
 def can_exit(worker: str, decision: StepDecision, owners: Sequence[Range]) -> bool:
-    """Return whether a worker may exit: its request to leave was granted, and an active worker remains.
+    """Return whether a worker's request to leave was granted, and an active worker remains.
 
     The remaining worker must be in `owners`, the workers that computed micro-batches in this step.
     An idle worker does not count, because it cannot add requests to the control message and may
     also be about to leave.
     """
-    return worker in decision.leaving and any(one.worker not in decision.leaving for one in owners)
+    if worker not in decision.leaving:
+        return False
+    return any(owner.worker not in decision.leaving for owner in owners)

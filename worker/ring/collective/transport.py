@@ -37,13 +37,13 @@ class Transport(Protocol):
 
     @property
     def needs_complete_slots(self) -> bool:
-        """Whether the next all-reduce of the same ring cannot start before all of this worker's slots are computed.
+        """Whether this ring's next all-reduce has to wait for all of this worker's slots.
 
         The training thread then runs it, because a second thread would gain nothing.
         """
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash."""
 
     def close(self) -> None:
         """Abort any operation in progress and release all resources. This method is idempotent."""
@@ -55,16 +55,16 @@ class TcpTransport:
     needs_complete_slots = False
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the workers' decision for the step and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash."""
         return work.run()
 
     def close(self) -> None:
-        """Do nothing, because the ring thread owns and closes the connections that this transport uses."""
+        """Do nothing, because the ring thread owns the connections that this transport uses."""
 
 
 @dataclasses.dataclass(frozen=True)
 class TransportSpec:
-    """An all-reduce transport's factory and its requirement checks, which raise `UsageError` on failure."""
+    """A transport's factory, and the checks of its requirements, which raise `UsageError`."""
 
     # Receives the device, and a function that returns whether the membership has changed.
     create: Callable[[torch.device, Callable[[], bool]], Transport]
@@ -85,9 +85,9 @@ def process_group_transport(
 ) -> TransportSpec:
     """Return the specification of a transport that reduces gradients over a process group."""
     return TransportSpec(
-        lambda device, interrupted: GroupTransport(device, make, interrupted),
-        check_machine,
-        functools.partial(group_transport.check_device, name, device_type),
+        create=lambda device, interrupted: GroupTransport(device, make, interrupted),
+        check_machine=check_machine,
+        check_parameters=functools.partial(group_transport.check_device, name, device_type),
         on_device=True,
         rolling_hash=group_transport.rolling_hash,
         usage=f" for {device_type} tensors",
@@ -105,10 +105,10 @@ TRANSPORTS = {
 
 @dataclasses.dataclass(frozen=True)
 class PinnedShape(Shape):
-    """A gradient buffer layout that allocates pinned (page-locked) memory, for asynchronous copies from a device."""
+    """A buffer layout that allocates pinned memory, for asynchronous copies from a device."""
 
     def empty(self) -> Buffer:
-        """Allocate an uninitialized gradient buffer, in pinned memory if the accelerator supports that."""
+        """Allocate an uninitialized buffer, in pinned memory if the accelerator supports that."""
         try:
             buffer: Buffer = torch.empty(
                 self.nbytes, dtype=torch.uint8, device=HOST, pin_memory=True
@@ -119,7 +119,7 @@ class PinnedShape(Shape):
 
 
 class TransportChoice:
-    """The all-reduce transport selected for a run, validated against this machine and the trained parameters.
+    """The transport of a run, validated against this machine and the trained parameters.
 
     Attributes:
         on_device, rolling_hash: See `TransportSpec`.
@@ -132,7 +132,8 @@ class TransportChoice:
         self._spec = get_transport_spec(name)
         self._spec.check_parameters(tensors)
         self._device = common_device(tensors)
-        self.on_device, self.rolling_hash = self._spec.on_device, self._spec.rolling_hash
+        self.on_device = self._spec.on_device
+        self.rolling_hash = self._spec.rolling_hash
         self.supports_overlap = self.on_device or all(tensor.device == HOST for tensor in tensors)
 
     def buffer_shape(self, shape: Shape) -> Shape:
@@ -140,11 +141,9 @@ class TransportChoice:
 
         They are pinned if gradients are downloaded.
         """
-        return (
-            shape
-            if self.on_device or self._device == HOST
-            else PinnedShape(shape.sections, shape.schema)
-        )
+        if self.on_device or self._device == HOST:
+            return shape
+        return PinnedShape(shape.sections, shape.schema)
 
     @property
     def reduces_in_place(self) -> bool:
@@ -165,7 +164,7 @@ def get_transport_spec(name: str) -> TransportSpec:
     Raises `UsageError` if it does not exist or cannot work on this machine.
     """
     if name not in TRANSPORTS:
-        choices = ", or ".join(known + spec.usage for known, spec in TRANSPORTS.items())
+        choices = ", or ".join(choice + spec.usage for choice, spec in TRANSPORTS.items())
         raise UsageError(f"unknown transport {name!r}", hint=f"use {choices}")
     TRANSPORTS[name].check_machine()
     return TRANSPORTS[name]

@@ -1,4 +1,4 @@
-"""Decides when a worker proposes a checkpoint to the ring, and for how long a leaving worker waits for one."""
+"""Decides when a worker proposes a checkpoint, and how long a leaving worker waits for one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class _LeaveRequest:
 
 
 class CheckpointRequests:
-    """One worker's knowledge of the run's checkpoints, which the control message of each step keeps up to date.
+    """One worker's knowledge of the run's checkpoints, which each control message updates.
 
     Args:
         schedule: The run's intervals, or None if it has no checkpoints.
@@ -66,20 +66,25 @@ class CheckpointRequests:
             return SaveStatus()
         if max(self.saved, self._taken) > step:  # Another worker has restored an earlier state.
             self.restored(now, 0, is_saved=True)
-        if (
-            self._in_progress is not None
-            and training_step is not None
-            and training_step <= self._taken
-        ):
-            # The training thread may not have copied the state yet.
+
+        if self._is_copy_pending(training_step):
             activity = SaveActivity.WRITING
+        elapsed = now - self._taken_at
         is_due = self._schedule.is_due(
-            step + 1, self._taken, now - self._taken_at, requested_step=self._requested
+            step + 1, self._taken, elapsed, requested_step=self._requested
         )
-        awaited = self._leave.step if self._leave is not None and self.is_unwritten(now) else 0
+        awaited = 0
+        if self._leave is not None and self.is_unwritten(now):
+            awaited = self._leave.step
         return SaveStatus(
             taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity
         )
+
+    def _is_copy_pending(self, training_step: int | None) -> bool:
+        """Return whether the training thread may still have to copy the state for a checkpoint."""
+        if self._in_progress is None or training_step is None:
+            return False
+        return training_step <= self._taken
 
     def follow(self, now: float, commit: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
@@ -87,6 +92,7 @@ class CheckpointRequests:
         self.committed(decision.saving.saved)
         if self._in_progress is not None and decision.saving.activity is SaveActivity.IDLE:
             self._conclude(self._in_progress, commit)
+
         taken = decision.saving.taken
         if decision.checkpoint:
             self._in_progress = commit
@@ -110,33 +116,34 @@ class CheckpointRequests:
             self._has_failed = True
 
     def leave_requested(self, now: float, step: int) -> None:
-        """Start the grace period of a worker that was asked to leave after `step` committed steps."""
+        """Start the grace period of a worker that has to leave after `step` committed steps."""
         if self._leave is None and self._schedule is not None:
             self._leave = _LeaveRequest(step, now)
 
     def is_unsaved(self, now: float, step: int) -> bool:
-        """Return whether this leaving worker still waits for a ring that can save its `step` steps."""
-        return (
-            self._leave is not None
-            and self.saved < step
-            and not (self._has_failed or self.is_urgent(now))
-        )
+        """Return whether this leaving worker waits for a ring that can save its `step` steps."""
+        if self._leave is None or self._has_failed:
+            return False
+        return self.saved < step and not self.is_urgent(now)
 
     def is_unwritten(self, now: float) -> bool:
-        """Return whether this leaving worker waits for a commit, in case too few nodes remain without it."""
+        """Return whether this leaving worker waits for a commit, in case too few nodes remain."""
         if self._leave is None or self._has_failed:
             return False
         return self.saved < self._leave.step and self.remaining_grace(now) > 0
 
     def is_urgent(self, now: float) -> bool:
-        """Return whether this leaving worker's grace period is too short to keep waiting for other workers."""
-        return self._leave is not None and now >= self._leave.time + _AGREEMENT_SHARE * self.grace
+        """Return whether too little of the grace period remains to wait for other workers."""
+        if self._leave is None:
+            return False
+        return now >= self._leave.time + _AGREEMENT_SHARE * self.grace
 
     def remaining_grace(self, now: float) -> float:
-        """Return how many more seconds this worker may spend on checkpoints, which is infinite unless it is leaving."""
-        return (
-            math.inf if self._leave is None else self._leave.time + _WRITE_SHARE * self.grace - now
-        )
+        """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
+        if self._leave is None:
+            return math.inf
+        deadline = self._leave.time + _WRITE_SHARE * self.grace
+        return deadline - now
 
 
 def _writers(commit: Committed) -> tuple[int, list[str]]:

@@ -1,14 +1,18 @@
-"""Responds to the mismatches that the checks in `verification` find: it resyncs, evicts or fails the run."""
+"""Responds to a detected mismatch by resyncing a worker, evicting it, or failing the run."""
 
 from __future__ import annotations
+
+from typing import Literal
 
 from reknit._utils.errors import RefusedByJob, UsageError
 from reknit.events import JobInexact, JobUnverified, Member, WorkerDiverged, WorkerRefused
 from reknit.worker.ring.collective import redundant_computation
 from reknit.worker.ring.collective.redundant_computation import Verdict
+from reknit.worker.ring.collective.step_agreement import busy_workers
 
 from . import events as ev
 from . import instructions as op
+from .audit_state import AuditState
 from .config import Config
 from .joining import Joining
 from .membership import Membership
@@ -16,11 +20,11 @@ from .output import Output
 from .stages import Stages
 from .step_log import StepLog
 from .tasks import Result
-from .verification import UPDATE_HINT, AuditState, Diverged, Mismatch, WeightsCheck
+from .verification import UPDATE_HINT, Diverged, Mismatch, WeightsCheck
 
 
 class Divergence:
-    """Records the training thread's digests, and handles their comparison with those of other workers."""
+    """Records the training thread's digests, and handles their comparison with those of peers."""
 
     def __init__(
         self,
@@ -43,7 +47,7 @@ class Divergence:
         self._weights = weights
         self._audit = audit
 
-    # ----------------------------------------------------------------------------------------------------- Weights
+    # -------------------------------------------------------------------------------------- Weights
 
     def on_digest_computed(self, event: ev.DigestComputed) -> None:
         """Record the digest of the weights, unless they are about to be replaced."""
@@ -60,13 +64,14 @@ class Divergence:
         worker = self._config.worker
         if self._weights.compare(step, agreed):
             return True
+
         reason = (
             f"diverged: step {step} was computed with weight digest {agreed:016x}, but this "
             f"worker has {own:016x}"
         )
         used = self._log.data.used_slots(step)
-        # The owners have compared their weights.
-        if sum(r.first < min(r.end, used) for r in result.commit.owners) > 1:
+        if len(busy_workers(result.commit.owners, used)) > 1:
+            # The owners have compared their weights, so they outvote this worker.
             self.discard_state(reason, Mismatch(worker, "weights", own, agreed, "majority"))
         else:  # Either the only owner or this worker is wrong, and the step is already committed.
             self._output.publish(
@@ -80,12 +85,11 @@ class Divergence:
         return False
 
     def discard_state(self, reason: str, mismatch: Mismatch) -> None:
-        """Discard this worker's corrupted state, and abort its connections so that the recovery resyncs it."""
+        """Discard this worker's corrupted state, and abort its links to force a resync."""
         self._weights.record_corruption(reason, mismatch)
         self._joining.discard_state()
-        self.report_mismatch(
-            mismatch, self._log.training_step or 0, self._membership.incarnation, self._config.node
-        )
+        step = self._log.applied_steps
+        self.report_mismatch(mismatch, step, self._membership.incarnation, self._config.node)
         self._output.emit(op.RestartCatchUp())
         self._output.emit(op.AbortLinks())
         self._output.wake()
@@ -107,7 +111,7 @@ class Divergence:
             )
         )
 
-    # --------------------------------------------------------------------------------------- Redundant computation
+    # ------------------------------------------------------------------------ Redundant computation
 
     def on_slot_audited(self, event: ev.SlotAudited) -> None:
         """Record the digests of a micro-batch, unless the weights are about to be replaced."""
@@ -127,29 +131,29 @@ class Divergence:
             audit.enabled = False
         elif verdict.cause != "kernels" or audit.reported_inexact:
             return
-        if config.worker == verdict.right:
-            audit.reported_inexact = True
-            difference = redundant_computation.describe(
-                verdict, step, self._log.data.samples(step, verdict.slot)
+        if config.worker != verdict.right:
+            return
+
+        audit.reported_inexact = True
+        samples = self._log.data.samples(step, verdict.slot)
+        self._output.publish(
+            JobInexact(
+                run=config.run,
+                worker="",
+                incarnation=self._membership.incarnation,
+                node=config.node,
+                difference=redundant_computation.describe(verdict, step, samples),
             )
-            incarnation = self._membership.incarnation
-            self._output.publish(
-                JobInexact(
-                    run=config.run,
-                    worker="",
-                    incarnation=incarnation,
-                    node=config.node,
-                    difference=difference,
-                )
-            )
+        )
 
     def handle_failed_audit(self, step: int, verdict: Verdict) -> None:
-        """Handle a mismatch in redundant computation: repeat the comparison on all workers, or evict faulty ones."""
+        """Repeat a failed comparison on all workers, or evict the workers that are faulty."""
         stages = self._stages
         worker = self._config.worker
         if verdict.cause == "contested":
             self._audit.contest(verdict.slot)
             return
+
         compared = self._audit.last_verified_step(verdict.wrong, step)
         samples = self._log.data.samples(step, verdict.slot)
         reason = redundant_computation.describe(verdict, step, samples, compared=compared)
@@ -167,15 +171,17 @@ class Divergence:
         elif faulty:
             stages.abort(RefusedByJob(reason))
         else:
-            for member in self._membership.ring_world.members if worker == verdict.right else ():
-                if member.worker in verdict.wrong:
-                    self._report_faulty_member(member, step, verdict, reason)
+            if worker == verdict.right:
+                for member in self._membership.ring_world.members:
+                    if member.worker in verdict.wrong:
+                        self._report_faulty_member(member, step, verdict, reason)
             reason = f"diverged: {', '.join(verdict.wrong)} must be evicted"
             stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
     def _report_faulty_member(
         self, member: Member, step: int, verdict: Verdict, reason: str
     ) -> None:
+        subject: Literal["data", "gradient"] = "data" if verdict.cause == "data" else "gradient"
         self._output.publish(
             WorkerDiverged(
                 worker=member.worker,
@@ -183,7 +189,7 @@ class Divergence:
                 node=member.node,
                 generation=self._membership.generation,
                 step=step,
-                what="data" if verdict.cause == "data" else "gradient",
+                what=subject,
                 digest=0,
                 right=0,
                 observer=self._config.worker,

@@ -33,7 +33,7 @@ Phase = Literal[
 
 
 class Observations(msgspec.Struct, frozen=True):
-    """The state of the ledger, of checkpoints and of joining workers, which a worker reports in each step."""
+    """The state of the ledger, checkpoints and joining workers, which is reported in each step."""
 
     ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
     saving: SaveActivity = SaveActivity.IDLE
@@ -46,11 +46,11 @@ class Event(msgspec.Struct, frozen=True):
     """The base class of the inputs to the ring protocol's state machine."""
 
 
-# ------------------------------------------------------------------------------------------ From the control plane
+# --------------------------------------------------------------------------- From the control plane
 
 
 class MembershipChanged(Event, frozen=True):
-    """Signals that the membership service has published a new set of workers (a new generation)."""
+    """The membership service has published a new set of workers (a new generation)."""
 
     world: WorldChanged
     trace: str = ""
@@ -63,7 +63,7 @@ class DeathsReported(Event, frozen=True):
 
 
 class PlanReceived(Event, frozen=True):
-    """Signals that the shards service has published a new assignment of micro-batch slots to workers."""
+    """The shards service has published a new assignment of micro-batch slots to workers."""
 
     plan: Plan
 
@@ -88,13 +88,13 @@ class PeerLeaving(Event, frozen=True):
 
 
 class LeaveRequested(Event, frozen=True):
-    """Signals that this worker was asked to leave the job gracefully."""
+    """This worker was asked to leave the job gracefully."""
 
     reason: str
 
 
 class StopRequested(Event, frozen=True):
-    """Signals that the run should stop."""
+    """The run should stop."""
 
 
 class RunEnded(Event, frozen=True):
@@ -110,14 +110,14 @@ class Failed(Event, frozen=True):
 
 
 class Closed(Event, frozen=True):
-    """Signals that this worker's training session is closing, so the ring protocol must stop."""
+    """This worker's training session is closing, so the ring protocol must stop."""
 
 
-# ---------------------------------------------------------------------------------------- From the training thread
+# ------------------------------------------------------------------------- From the training thread
 
 
 class Initialized(Event, frozen=True):
-    """Signals that the script has built its initial state.
+    """The script has built its initial state.
 
     Workers with equal digests need no state transfer.
     """
@@ -128,13 +128,13 @@ class Initialized(Event, frozen=True):
 
 
 class ResumeStepDeclared(Event, frozen=True):
-    """Signals that the script has loaded its own checkpoint, which was saved after `step` steps."""
+    """The script has loaded its own checkpoint, which was saved after `step` steps."""
 
     step: int
 
 
 class LoopEntered(Event, frozen=True):
-    """Signals that the script's training loop starts or continues at `step`, skipping all earlier steps."""
+    """The script's training loop starts or continues at `step`, skipping all earlier steps."""
 
     step: int
 
@@ -144,25 +144,25 @@ class LoopLeft(Event, frozen=True):
 
 
 class StepStarted(Event, frozen=True):
-    """Signals that the training thread has started `step`: its weights include all earlier steps."""
+    """The training thread has started `step`: its weights include all earlier steps."""
 
     step: int
 
 
 class PhaseEntered(Event, frozen=True):
-    """Signals that the training thread has started a new activity, which the worker's heartbeats report."""
+    """The training thread has started a new activity, which the worker's heartbeats report."""
 
     phase: Phase
 
 
 class SlotShapeChanged(Event, frozen=True):
-    """Signals that the set of trained parameters, and thus the layout of the gradient buffer, has changed."""
+    """The set of trained parameters, and thus the layout of the gradient buffer, has changed."""
 
     shape: Shape
 
 
 class SlotsComputed(Event, frozen=True):
-    """Passes the sum of the gradients of consecutive micro-batches to the ring protocol, which then owns its buffer."""
+    """Passes the gradient sum of consecutive micro-batches to the protocol, which then owns it."""
 
     step: int
     sum: SlotSum
@@ -172,13 +172,13 @@ class SlotsComputed(Event, frozen=True):
 
 
 class SlotAbandoned(Event, frozen=True):
-    """Signals that the script did not finish a micro-batch, which must therefore be computed again."""
+    """The script did not finish a micro-batch, which must therefore be computed again."""
 
     slot: int
 
 
 class SlotAudited(Event, frozen=True):
-    """Reports the digests of a redundantly computed micro-batch, for comparison with other workers."""
+    """Reports the digests of a redundantly computed micro-batch, for comparison with peers."""
 
     step: int
     slot: int
@@ -188,7 +188,7 @@ class SlotAudited(Event, frozen=True):
 
 
 class DigestComputed(Event, frozen=True):
-    """Reports the digests of this worker's weights and optimizer state, in reply to a `Verify` task."""
+    """Reports the digests of the weights and the optimizer state, in reply to a `Verify` task."""
 
     step: int
     digest: int
@@ -197,13 +197,13 @@ class DigestComputed(Event, frozen=True):
 
 
 class StateLoaded(Event, frozen=True):
-    """Signals that the training state received from a peer has been loaded, in reply to a `Load` task."""
+    """The training state received from a peer has been loaded, in reply to a `Load` task."""
 
     step: int
 
 
 class StateRestored(Event, frozen=True):
-    """Signals that a `Restore` task has finished, and that the run continues from this worker's state."""
+    """A `Restore` task has finished, and that the run continues from this worker's state."""
 
     step: int
     chain: int
@@ -219,7 +219,7 @@ class DataExhausted(Event, frozen=True):
 
 
 class CopyStarted(Event, frozen=True):
-    """Signals that the training thread has started to copy its state for joining workers, before `step`."""
+    """The training thread has started to copy its state for joining workers, before `step`."""
 
     step: int
 
@@ -231,7 +231,7 @@ class CopyFinished(Event, frozen=True):
 
 
 class CopyFailed(Event, frozen=True):
-    """Signals that the training state could not be copied.
+    """The training state could not be copied.
 
     If `permanent` is set, no worker can copy it.
     """
@@ -240,7 +240,7 @@ class CopyFailed(Event, frozen=True):
     permanent: bool = False
 
 
-# -------------------------------------------------------------------------------- From the state transfer threads
+# ------------------------------------------------------------------ From the state transfer threads
 
 
 class CopyRequested(Event, frozen=True):
@@ -250,7 +250,7 @@ class CopyRequested(Event, frozen=True):
 
 
 class CopyRequestWithdrawn(Event, frozen=True):
-    """Signals that a syncing worker has withdrawn its request for a copy of the training state."""
+    """A syncing worker has withdrawn its request for a copy of the training state."""
 
     request: CopyRequest
 
@@ -262,29 +262,29 @@ class StateReceived(Event, frozen=True):
 
 
 class CatchUpRestarted(Event, frozen=True):
-    """Signals that this joining worker receives results from `step` on, and needs a new copy of the state."""
+    """This joining worker receives results from `step` on, and needs a new copy of the state."""
 
     step: int
     chain: int
 
 
 class CatchUpResultReceived(Event, frozen=True):
-    """Delivers the next verified all-reduce result to this worker while it catches up with the run."""
+    """Delivers the next verified all-reduce result while this worker catches up with the run."""
 
     result: Result
 
 
-# -------------------------------------------------------------------------------------------- From the ring thread
+# ----------------------------------------------------------------------------- From the ring thread
 
 
 class CatchUpFinished(Event, frozen=True):
-    """Signals that this joining worker has stopped receiving results from a peer, in reply to `FinishCatchUp`."""
+    """This joining worker has stopped receiving results, in reply to `FinishCatchUp`."""
 
     complete: bool  # All results of the earlier generations have arrived.
 
 
 class Connected(Event, frozen=True):
-    """Signals that this worker has connected to both of its ring neighbors, in reply to `Connect`."""
+    """This worker has connected to both of its ring neighbors, in reply to `Connect`."""
 
 
 class ReportsReceived(Event, frozen=True):
@@ -294,17 +294,17 @@ class ReportsReceived(Event, frozen=True):
 
 
 class RestorePrepared(Event, frozen=True):
-    """Signals that this worker is ready to restore the training state, in reply to `PrepareRestore`."""
+    """This worker is ready to restore the training state, in reply to `PrepareRestore`."""
 
     restorable: int  # The number of steps in the latest checkpoint, or -1 if none was found.
 
 
 class ResultSent(Event, frozen=True):
-    """Signals that an all-reduce result was resent for the workers that missed it, in reply to `SendResult`."""
+    """An all-reduce result was resent for the workers that missed it, in reply to `SendResult`."""
 
 
 class ResultCorrupted(Event, frozen=True):
-    """Signals that a stored all-reduce result was not resent, because it no longer matches its hash."""
+    """A stored all-reduce result was not resent, because it no longer matches its hash."""
 
     chain: int  # The rolling hash that the stored bytes produce.
 
@@ -331,31 +331,31 @@ class AllReduceFinished(Event, frozen=True):
 
 
 class LedgerStored(Event, frozen=True):
-    """Signals that the wait for the broker to store the last sample ledger records has ended."""
+    """The wait for the broker to store the last sample ledger records has ended."""
 
 
 class FinalDigestsReceived(Event, frozen=True):
-    """Delivers each worker's digests of the weights and of the optimizer state at the end of the run."""
+    """Delivers each worker's digests of its final weights and optimizer state."""
 
     digests: tuple[tuple[int, int], ...]
 
 
 class GoodbyeSent(Event, frozen=True):
-    """Signals that the next worker in the ring was notified that the run is complete."""
+    """The next worker in the ring was notified that the run is complete."""
 
 
 class OperationCancelled(Event, frozen=True):
-    """Signals that a network operation was canceled by a membership change or a shutdown."""
+    """A network operation was canceled by a membership change or a shutdown."""
 
 
 class LinkFailed(Event, frozen=True):
-    """Signals that a network operation failed because a connection to a ring neighbor broke."""
+    """A network operation failed because a connection to a ring neighbor broke."""
 
-    side: str
+    side: str  # The neighbor whose connection broke: "previous" or "next".
     reason: str
-    orderly: bool = False
-    unmade: bool = False
-    diverged: bool = False
+    orderly: bool = False  # The neighbor closed the connection because the run is complete.
+    unmade: bool = False  # The connection was never established.
+    diverged: bool = False  # The workers' digests differ.
     # The reason if this worker broke the link to retract chunks of a partial slot.
     invalidated: str = ""
     send_error: str = ""  # The error of the outgoing link, which also interrupts the incoming link.

@@ -1,4 +1,4 @@
-"""The stages after the last step: storing the ledger, comparing the final states, and closing the ring."""
+"""The stages after the last step: storing the ledger, comparing states, and closing the ring."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ class Finishing:
         if not self._log.training_finished:
             if self._membership.interrupted:
                 self._stages.end_ring()
-        elif self._membership.rank == 0:
+            return None
+        if self._membership.rank == 0:
             return op.StoreLedger()
-        else:
-            self._stages.enter(Stage.FINAL_CHECK)
+        self._stages.enter(Stage.FINAL_CHECK)
         return None
 
     def on_ledger_stored(self, _: ev.LedgerStored) -> None:
@@ -50,15 +50,21 @@ class Finishing:
         self._stages.enter(Stage.FINAL_CHECK)
 
     def final_check(self) -> op.GatherFinalDigests | None:
-        """Exchange the digests of the final states, once the training thread has computed its own."""
+        """Exchange the digests of the final states, once the training thread has hashed its own."""
         membership = self._membership
         if self._weights.enabled and membership.interrupted:
             self._stages.end_ring()
-        elif (digest := self._joining.weights_digest()) is not None:
-            return op.GatherFinalDigests(
-                membership.rank, len(membership.ring), digest, self._weights.state
-            )
-        return None
+            return None
+
+        digest = self._joining.weights_digest()
+        if digest is None:
+            return None
+        return op.GatherFinalDigests(
+            rank=membership.rank,
+            size=len(membership.ring),
+            weights=digest,
+            state=self._weights.state,
+        )
 
     def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:
         """Close the ring if the final states agree, and otherwise start a recovery."""
@@ -69,7 +75,7 @@ class Finishing:
             self._stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
     def closing(self) -> op.SendGoodbye:
-        """Tell the next worker that the run is complete."""
+        """Notify the next worker that the run is complete."""
         return op.SendGoodbye(self._log.total)
 
     def on_goodbye_sent(self, _: ev.GoodbyeSent) -> None:

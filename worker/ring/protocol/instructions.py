@@ -18,11 +18,11 @@ from reknit.worker.reduction.flat_layout import Shape
 from .recovery_plan import Report
 from .tasks import Result
 
-# ------------------------------------------------------------------------------------------------------ Operations
+# --------------------------------------------------------------------------------------- Operations
 
 
 class StartCatchUp(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to start catching up with the given workers before this worker joins their ring."""
+    """Start catching up with the given workers before this worker joins their ring."""
 
     members: tuple[Member, ...]
     generation: int
@@ -31,7 +31,7 @@ class StartCatchUp(msgspec.Struct, frozen=True):
 
 
 class FinishCatchUp(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to stop catching up.
+    """Stop catching up.
 
     With `wait`, it first receives the remaining results.
     """
@@ -42,7 +42,7 @@ class FinishCatchUp(msgspec.Struct, frozen=True):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to close its connections and connect to its two neighbors in a new membership."""
+    """Close its connections and connect to its two neighbors in a new membership."""
 
     world: WorldChanged  # Its members do not include the bypassed workers.
     incarnation: int
@@ -50,7 +50,7 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Handshake(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to all-gather the workers' progress reports after the ring was rebuilt."""
+    """All-gather the workers' progress reports after the ring was rebuilt."""
 
     rank: int
     size: int
@@ -58,13 +58,13 @@ class Handshake(msgspec.Struct, frozen=True):
 
 
 class PrepareRestore(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to cancel any state transfer and, optionally, to find the latest checkpoint."""
+    """Cancel any state transfer and, optionally, to find the latest checkpoint."""
 
     list_checkpoints: bool
 
 
 class FetchState(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to fetch the training state from one of `sources` in the background."""
+    """Fetch the training state from one of `sources` in the background."""
 
     sources: tuple[Member, ...]
     generation: int
@@ -72,20 +72,20 @@ class FetchState(msgspec.Struct, frozen=True):
 
 
 class SendResult(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to resend a stored all-reduce result to the workers that missed it."""
+    """Resend a stored all-reduce result to the workers that missed it."""
 
     result: Result
 
 
 class ReceiveResult(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to receive a resent all-reduce result and, with `forward`, to pass it on."""
+    """Receive a resent all-reduce result and, with `forward`, to pass it on."""
 
     step: int
     forward: bool
 
 
 class AllReduce(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to all-reduce the gradients of one step and to exchange its control message."""
+    """All-reduce the gradients of one step and to exchange its control message."""
 
     step: int
     generation: int
@@ -98,15 +98,15 @@ class AllReduce(msgspec.Struct, frozen=True):
 
 
 class DrainLinks(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to wait until all queued data has been sent to the next worker."""
+    """Wait until all queued data has been sent to the next worker."""
 
 
 class StoreLedger(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to publish the remaining sample ledger records and wait until they are stored."""
+    """Publish the remaining sample ledger records and wait until they are stored."""
 
 
 class GatherFinalDigests(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to all-gather the digests of the workers' final training states."""
+    """All-gather the digests of the workers' final training states."""
 
     rank: int
     size: int
@@ -115,13 +115,13 @@ class GatherFinalDigests(msgspec.Struct, frozen=True):
 
 
 class SendGoodbye(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to notify the next worker that the run is complete after `steps` steps."""
+    """Notify the next worker that the run is complete after `steps` steps."""
 
     steps: int
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Instructs the ring thread to abort its connections and exit."""
+    """Abort its connections and exit."""
 
 
 Operation = (
@@ -141,28 +141,28 @@ Operation = (
     | Stop
 )
 
-# --------------------------------------------------------------------------------------------------------- Effects
+# ------------------------------------------------------------------------------------------ Effects
 
 
 class Wake(msgspec.Struct, frozen=True):
-    """Instructs the driver to wake all threads that wait for the ring protocol's state to change."""
+    """Wake all threads that wait for the ring protocol's state to change."""
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """Instructs the driver to record a committed step in the sample ledger and send it to joining workers."""
+    """Record a committed step in the sample ledger and send it to joining workers."""
 
     result: Result
     publish: bool  # This worker publishes the ledger records.
 
 
 class ReleaseBuffers(msgspec.Struct, frozen=True):
-    """Instructs the driver to return micro-batch gradient buffers to the buffer pool."""
+    """Return micro-batch gradient buffers to the buffer pool."""
 
     buffers: tuple[Buffer, ...]
 
 
 class ReleaseResult(msgspec.Struct, frozen=True):
-    """Instructs the driver to return an all-reduce result's buffer to the pool once it has been sent."""
+    """Return an all-reduce result's buffer to the pool once it has been sent."""
 
     result: Result
 
@@ -186,33 +186,33 @@ class RecordSpan(msgspec.Struct, frozen=True):
 
 
 class FlushLedger(msgspec.Struct, frozen=True):
-    """Instructs the driver to publish all sample ledger records that this worker has not published yet."""
+    """Publish all sample ledger records that this worker has not published yet."""
 
 
 class RewindLedger(msgspec.Struct, frozen=True):
-    """Instructs the driver to discard the queued sample ledger records of `step` and of later steps."""
+    """Discard the queued sample ledger records of `step` and of later steps."""
 
     step: int
 
 
 class ResendLedger(msgspec.Struct, frozen=True):
-    """Instructs the driver to mark all unacknowledged sample ledger records for publishing again."""
+    """Mark all unacknowledged sample ledger records for publishing again."""
 
 
 class EnterGeneration(msgspec.Struct, frozen=True):
-    """Instructs the driver to tell the node's agent which membership generation this worker has entered."""
+    """Notify the node's agent of the membership generation that this worker has entered."""
 
     generation: int
 
 
 class AbortLinks(msgspec.Struct, frozen=True):
-    """Instructs the driver to abort the ring connections of generations before `before`, or all if it is None."""
+    """Abort the ring connections of generations before `before`, or all if it is None."""
 
     before: int | None = None
 
 
 class RestartCatchUp(msgspec.Struct, frozen=True):
-    """Instructs the driver to restart this joining worker's catch-up with a new copy of the training state."""
+    """Restart this joining worker's catch-up with a new copy of the training state."""
 
 
 Effect = (

@@ -1,20 +1,28 @@
-"""How a worker obtains the training state: by restoring it, by copying it from a peer, or by catching up."""
+"""How a worker obtains the training state: by a restore, a copy from a peer, or catching up."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from reknit.events import Range, WorldChanged
 
 from . import events as ev
 from . import instructions as op
 from . import tasks
+from .audit_state import AuditState
 from .output import Output
 from .step_log import StepLog
 from .tasks import StateCopy
-from .verification import AuditState, WeightsCheck
+from .verification import WeightsCheck
+
+
+class _ReceivedState(NamedTuple):
+    step: int
+    chain: int  # The rolling hash before that step.
 
 
 class Joining:
-    """Tracks whether this worker has the state of the run, and its progress in obtaining that state."""
+    """Tracks whether this worker has the state of the run, and its progress in obtaining it."""
 
     def __init__(
         self, output: Output, log: StepLog, weights: WeightsCheck, audit: AuditState
@@ -35,8 +43,8 @@ class Joining:
         self._first_step = 0  # The step at which the training thread starts.
         self._restore_requested = False
         self._sync_from = 0  # The first result that was queued while syncing.
-        # The step and hash of a copy received since the last handshake.
-        self._received: tuple[int, int] | None = None
+        # Identifies a copy that was received since the last handshake.
+        self._received: _ReceivedState | None = None
 
     @property
     def last_step(self) -> int:
@@ -49,34 +57,46 @@ class Joining:
         return self._log.training_step == self._log.step and not self.syncing
 
     def weights_digest(self) -> int | None:
-        """Return the digest of the weights for the step in progress, 0 if they are not compared, or None if pending."""
+        """Return the digest of the weights for the step in progress, or None if it is pending.
+
+        The digest is 0 if the run does not compare weights.
+        """
         weights = self._weights
         if not weights.enabled:
             return 0
-        return weights.digest if self.training_at_step and weights.step == self._log.step else None
+        if self.training_at_step and weights.step == self._log.step:
+            return weights.digest
+        return None
 
     def idle_weights_digest(self) -> int | None:
-        """Return the digest that a member without slots compares, 0 if it has none, or None if pending."""
+        """Return the digest of a member without slots: 0 if it has none, or None if pending."""
         # A peer that is earlier in the ring may have provided a state that already contains the
         # step in progress.
-        is_ahead = not self.syncing and (self._log.training_step or 0) > self._log.step
-        return 0 if is_ahead or not self.up_to_date else self.weights_digest()
+        is_ahead = not self.syncing and self._log.applied_steps > self._log.step
+        if is_ahead or not self.up_to_date:
+            return 0
+        return self.weights_digest()
 
     def load_task(self) -> tasks.Restore | tasks.Load | None:
         """Return the task that replaces the training thread's state, if one is due."""
         if self._restore_requested:
             return tasks.Restore()
-        return None if self.pending_load is None else tasks.Load(self.pending_load)
+        if self.pending_load is not None:
+            return tasks.Load(self.pending_load)
+        return None
 
     def begin_task(self) -> tasks.Begin | None:
         """Return the task that starts training, once the state is valid."""
+        if self.syncing or not self.up_to_date:
+            return None
         # The ring may already be past `_first_step`. The training thread then applies the queued
         # results.
-        return tasks.Begin(self._first_step) if self.up_to_date and not self.syncing else None
+        return tasks.Begin(self._first_step)
 
     def confirm_state(self) -> None:
         """Record that the handshake has found this worker's state to be the state of the run."""
-        self.up_to_date = self.has_state = True
+        self.up_to_date = True
+        self.has_state = True
 
     def doubt_state(self) -> None:
         """Record that the run may have continued differently without this worker."""
@@ -84,10 +104,11 @@ class Joining:
 
     def discard_state(self) -> None:
         """Record that the weights are invalid."""
-        self.up_to_date = self.has_state = False
+        self.up_to_date = False
+        self.has_state = False
         self.syncing = True
 
-    # --------------------------------------------------------------------------------------------------- Restoring
+    # ------------------------------------------------------------------------------------ Restoring
 
     def on_initialized(self, event: ev.Initialized) -> None:
         """Record the initial state that the script has built."""
@@ -104,7 +125,8 @@ class Joining:
         Returns True if it is in memory, and else requests a restore.
         """
         self.up_to_date = self.has_state and self._log.step >= max(1, self.restorable)
-        self._restore_requested |= not self.up_to_date
+        if not self.up_to_date:
+            self._restore_requested = True
         return self.up_to_date
 
     def cancel_restore(self) -> None:
@@ -117,26 +139,32 @@ class Joining:
             return False  # During the restore, a later handshake chose a different worker's state.
         if event.announcement is not None:
             self._output.publish(event.announcement)
-        self._restore_requested = self.syncing = False
-        self.pending_load = self._received = None
+
+        self._restore_requested = False
+        self.syncing = False
+        self._discard_received_copy()
         self._weights.invalidate()
         self._first_step = event.step
         self._log.move_to(event.step, event.chain)
         self.confirm_state()
         return True
 
-    # ----------------------------------------------------------------------------------------------------- Syncing
+    # -------------------------------------------------------------------------------------- Syncing
 
     def start_syncing(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
-        """Discard everything that depends on this worker's weights, and queue the results from `step` on."""
+        """Discard everything that depends on the weights, and queue the results from `step` on."""
         self.discard_state()
         self._weights.reset_for_sync()
         self._audit.reset_for_sync()
         self._sync_from = step
-        self.pending_load = self._received = None
+        self._discard_received_copy()
         self._log.restart_at(step, owners, chain)
         self._output.enter("sync")
         self._output.emit(op.RewindLedger(step))
+
+    def _discard_received_copy(self) -> None:
+        self.pending_load = None
+        self._received = None
 
     def on_state_received(self, event: ev.StateReceived) -> None:
         """Accept a peer's copy of the state if the queued results continue it."""
@@ -144,13 +172,13 @@ class Joining:
         if not self.syncing or copy.step < self._sync_from:
             return
         self.pending_load = copy
-        self._received = (copy.step, copy.chain)
+        self._received = _ReceivedState(copy.step, copy.chain)
         self.confirm_state()
         self.initial_digest = 0
         self._weights.corrupted = False
 
     def on_state_loaded(self, event: ev.StateLoaded) -> None:
-        """End the sync, unless it has restarted during the load, in which case another copy follows."""
+        """End the sync, unless it has restarted during the load and another copy follows."""
         is_awaited = self.pending_load is not None and self.pending_load.step == event.step
         self._log.move_training_to(event.step, abandons_slots=is_awaited)
         if is_awaited:
@@ -160,29 +188,30 @@ class Joining:
             self._log.release_results_before(event.step)
 
     def skip_to_received_state(self) -> None:
-        """Before a handshake, advance to a received state that is ahead of the results from the broken ring."""
+        """Before a handshake, advance to a received state that is ahead of the stored results."""
         received = self._received
         self._received = None
-        if received is not None and self.up_to_date and received[0] > self._log.step:
+        if received is None or not self.up_to_date:
+            return
+        if received.step > self._log.step:
             self._log.release_slots()
             self._log.clear_assignment()
-            self._log.move_to(*received)
+            self._log.move_to(received.step, received.chain)
 
-    # ------------------------------------------------------------------------------------------------- Catching up
+    # ---------------------------------------------------------------------------------- Catching up
 
     def start_catching_up(self, world: WorldChanged) -> op.StartCatchUp:
         """Follow the members of a generation that does not include this worker."""
         self.catching_up = True
-        return op.StartCatchUp(
-            world.members, world.generation, self._log.step - 1 if self.has_state else None
-        )
+        last_step = self.last_step if self.has_state else None
+        return op.StartCatchUp(world.members, world.generation, last_step)
 
     def on_catch_up_restarted(self, event: ev.CatchUpRestarted) -> None:
         """Wait for a new copy of the state."""
         self.start_syncing(event.step, (), event.chain)
 
     def followed_result(self) -> None:
-        """Record that a result has continued this worker's rolling hash, which proves that its state is the run's."""
+        """Record that a result has continued the rolling hash, which proves the state valid."""
         self.up_to_date = self.has_state and not self.syncing
 
     def finish_catching_up(self, *, complete: bool) -> None:
@@ -191,4 +220,7 @@ class Joining:
         `complete` means that all results of the earlier generations have arrived.
         """
         self.catching_up = False
-        self.up_to_date = self.has_state and (self.up_to_date or complete)
+        if not self.has_state:
+            self.up_to_date = False
+        elif complete:
+            self.up_to_date = True

@@ -42,16 +42,18 @@ class Leaving:
         self._announced: set[tuple[str, int]] = set()  # The incarnations from `PeerLeaving`.
 
     def requests(self) -> frozenset[str]:
-        """Return the workers for which this worker asks that they get no further slots."""
-        return self._leavers | {self._log.worker} if self.reason else self._leavers
+        """Return the workers that should get no further slots, as far as this worker knows."""
+        if self.reason:
+            return self._leavers | {self._log.worker}
+        return self._leavers
 
     def may_exit(self, world: WorldChanged) -> bool:
-        """Return whether this worker is leaving, and is needed neither to train nor to save its steps."""
+        """Return whether this worker is leaving, and is needed neither to train nor to save."""
         if not self.reason:
             return False
-        return self._membership.member_of(world) is None or not (
-            world.status == "running" or self._is_unsaved()
-        )
+        if self._membership.member_of(world) is None:
+            return True
+        return world.status != "running" and not self._is_unsaved()
 
     def exit(self, reason: str) -> None:
         """Make the training thread leave its loop."""
@@ -60,23 +62,24 @@ class Leaving:
 
     def on_run_ended(self, event: ev.RunEnded) -> None:
         """Exit, because the run has ended without completing."""
-        self.exit_reason = self.exit_reason or event.reason
+        if not self.exit_reason:
+            self.exit_reason = event.reason
 
     def on_leave_requested(self, event: ev.LeaveRequested) -> None:
         """Start the grace period, and announce that this worker is leaving."""
         if self.reason:
             return
+
         self.reason = event.reason
         self._checkpoint.leave_requested(self._output.now, self._log.step)
         # This worker has never been in a ring, so it has nothing to hand over.
         if self._membership.generation == 0:
             self.exit_reason = event.reason
-        worker = self._log.worker
-        incarnation = self._membership.incarnation
+
         self._output.publish(
             WorkerLeaving(
-                worker=worker,
-                incarnation=incarnation,
+                worker=self._log.worker,
+                incarnation=self._membership.incarnation,
                 reason=event.reason,
                 grace=self._checkpoint.grace,
                 unsaved=self._is_unsaved(),
@@ -88,11 +91,13 @@ class Leaving:
         self.stopping = True
 
     def on_peer_leaving(self, event: ev.PeerLeaving) -> None:
-        """Request the checkpoint for which a leaving spare waits, because a spare cannot write the control message."""
+        """Request a checkpoint for a leaving spare, which cannot write the control message."""
         members = {
             (member.worker, member.incarnation) for member in self._membership.ring_world.members
         }
-        self._announced = (self._announced | {(event.worker, event.incarnation)}) & members
+        self._announced.add((event.worker, event.incarnation))
+        self._announced &= members
+
         leaving = {worker for worker, _ in self._announced}
         has_spare = bool(leaving - {owner.worker for owner in self._log.owners})
         if has_spare and self._membership.too_few(self._membership.nodes.keys() - leaving):
@@ -111,47 +116,52 @@ class Leaving:
         self._leavers = frozenset(workers)
 
     def continue_without(self, workers: frozenset[str]) -> None:
-        """Record that the ring repeats a step without the workers whose scripts have left the loop."""
+        """Record that the ring repeats a step without the workers that have left the loop."""
         self._leavers |= workers
         if self._log.worker in workers:
             self._report_drained()
 
     def follow(self, committed: Committed) -> None:
-        """After a step, report this worker as idle if it is leaving and the other workers no longer need it."""
+        """After a step, report this worker as idle if it is leaving and is no longer needed."""
         decision = committed.decision
-        me = self._log.worker
         # A member without slots cannot repeat its request, so its peers do.
         self._leavers |= decision.leaving
-        if decision.stop or self.stopping or not (self.reason or self.left_loop):
+        if decision.stop or self.stopping:
             return
-        idle = all(r.worker != me for r in decision.owners)
-        if me in self._leavers:
-            may_go = can_exit(me, decision, committed.owners)
-        else:
-            # A spare does not write the control message. If too few members remain, it waits for a
-            # checkpoint.
-            staying = [
-                worker
-                for worker in self._membership.nodes
-                if worker != me and worker not in self._leavers
-            ]
-            waits = self._membership.too_few(staying) and self._checkpoint.is_unwritten(
-                self._output.now
-            )
-            may_go = idle and not waits
-        if (self.reason and may_go) or (self.left_loop and idle):
+
+        if self.left_loop and self._is_idle_after(committed):
+            self._report_drained()
+        if self.reason and self._is_released_by(committed):
             self._report_drained()
 
+    def _is_idle_after(self, committed: Committed) -> bool:
+        return all(owner.worker != self._log.worker for owner in committed.decision.owners)
+
+    def _is_released_by(self, committed: Committed) -> bool:
+        """Return whether the ring no longer needs this leaving worker after a step."""
+        worker = self._log.worker
+        if worker in self._leavers:
+            return can_exit(worker, committed.decision, committed.owners)
+
+        # A spare does not write the control message. If too few members remain, it waits for a
+        # checkpoint.
+        staying = self._membership.nodes.keys() - self._leavers - {worker}
+        if self._membership.too_few(staying) and self._checkpoint.is_unwritten(self._output.now):
+            return False
+        return self._is_idle_after(committed)
+
     def _is_unsaved(self) -> bool:
-        return self._joining.has_state and self._checkpoint.is_unsaved(
-            self._output.now, self._log.step
-        )
+        if not self._joining.has_state:
+            return False
+        return self._checkpoint.is_unsaved(self._output.now, self._log.step)
 
     def _report_drained(self) -> None:
         if self.drained:
             return
+
         self.drained = True
-        self.reason = self.reason or "its script left the loop"
+        if not self.reason:
+            self.reason = "its script left the loop"
         self._output.emit(op.FlushLedger())
         worker = self._log.worker
         incarnation = self._membership.incarnation

@@ -46,21 +46,24 @@ class Membership:
     @property
     def latest_generation(self) -> int:
         """The highest generation that this worker has received."""
-        latest = self.pending_world or self.world
-        return latest.generation if latest else 0
+        for world in (self.pending_world, self.world):
+            if world is not None:
+                return world.generation
+        return 0
 
     @property
     def outdated(self) -> bool:
-        """Whether the ring must be rebuilt, because the membership has changed or more workers have failed."""
+        """Whether a membership change or further failures require a new ring."""
         world = self.world
-        return world is not None and (world.generation, len(self.dead)) > (
-            self.generation,
-            len(self.bypassed),
-        )
+        if world is None:
+            return False
+        required = (world.generation, len(self.dead))
+        current = (self.generation, len(self.bypassed))
+        return required > current
 
     @property
     def interrupted(self) -> bool:
-        """Whether operations on the current ring must be canceled, due to a membership change or a shutdown."""
+        """Whether a membership change or a shutdown cancels the operations on the current ring."""
         return self.closed or self.outdated
 
     @property
@@ -75,22 +78,24 @@ class Membership:
     def member_of(self, world: WorldChanged) -> Member | None:
         """Return this incarnation's entry in a generation, if it has one."""
         identity = self._config.worker, self.incarnation
-        return next(
-            (member for member in world.members if (member.worker, member.incarnation) == identity),
-            None,
-        )
+        for member in world.members:
+            if (member.worker, member.incarnation) == identity:
+                return member
+        return None
 
     def too_few(self, staying: Collection[str]) -> bool:
         """Return whether the given members of the ring are on too few nodes to continue."""
         return len({self.nodes[worker] for worker in staying}) < self._config.min_nodes
 
     def is_new(self, world: WorldChanged) -> bool:
-        """Return whether a generation belongs to this run, and is later than all that this worker has received."""
+        """Return whether a generation belongs to this run, and is later than all known ones."""
         return world.run == self._config.run and world.generation > self.latest_generation
 
     def receive(self, world: WorldChanged, *, is_training: bool) -> bool:
-        """Record a new generation, and return whether it takes effect before the next step boundary."""
-        self._admitted |= self.member_of(world) is not None
+        """Record a new generation, and return whether it takes effect immediately."""
+        if self.member_of(world) is not None:
+            self._admitted = True
+
         # A graceful change can only wait while the ring is training. A worker that is still
         # connecting or recovering would wait forever for members that have already switched.
         if world.planned and is_training and not self.interrupted:
@@ -102,7 +107,7 @@ class Membership:
         return True
 
     def receive_deaths(self, deaths: Iterable[ConfirmedExit]) -> None:
-        """Record failures that an agent has reported, and abort the ring if it has to bypass further members."""
+        """Record failures that an agent has reported, and abort the ring if it must bypass them."""
         self._deaths.update(deaths)
         if self.world is not None:
             self._set_world(self.world)
@@ -117,7 +122,8 @@ class Membership:
 
     def enter_ring(self, world: WorldChanged) -> None:
         """Make the members of a generation that have not failed the current ring."""
-        self.generation, self.bypassed = world.generation, self.dead
+        self.generation = world.generation
+        self.bypassed = self.dead
         members = tuple(member for member in world.members if member.worker not in self.bypassed)
         self.ring_world = msgspec.structs.replace(world, members=members)
         self.ring = tuple(member.worker for member in members)
@@ -128,21 +134,23 @@ class Membership:
         self.nodes = {member.worker: member.node for member in self.ring_world.members}
 
     def stay_outside(self, world: WorldChanged) -> bool:
-        """Record that this worker does not train in a generation, and return whether the generation evicts it."""
+        """Record that this worker does not train in a generation. Return True if it is evicted."""
         self.examined_generation = world.generation
         evicts = self._admitted and self.member_of(world) is None
-        self.evicted |= evicts
+        if evicts:
+            self.evicted = True
         return evicts
 
     def start_incarnation(self) -> None:
         """Start a new incarnation after an eviction."""
-        self.evicted = self._admitted = False
+        self.evicted = False
+        self._admitted = False
         self.incarnation += 1
         self.examined_generation = 0
         self._output.wake()
 
     def close(self) -> None:
-        """Abort the ring for good."""
+        """Abort the ring permanently."""
         self.closed = True
         self._output.emit(op.AbortLinks())
 

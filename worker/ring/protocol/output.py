@@ -11,7 +11,7 @@ _WAKE = op.Wake()
 
 
 class Output:
-    """The pending effects of the ring protocol, its fatal error, and the activity that heartbeats report.
+    """The protocol's pending effects, its fatal error, and the activity that heartbeats report.
 
     Attributes:
         now: The time of the call that the protocol is processing.
@@ -41,7 +41,8 @@ class Output:
         # During an evaluation, each micro-batch restarts the timer, so that the worker does not
         # appear to hang.
         if phase != self.phase or phase == "evaluate":
-            self.phase, self.phase_since = phase, self.now
+            self.phase = phase
+            self.phase_since = self.now
 
     def fail(self, error: BaseException) -> None:
         """Make the training thread raise an error when it requests its next task."""

@@ -1,4 +1,4 @@
-"""The stages from a new generation to a ring that trains: connecting, the handshake, restoring and resending."""
+"""The stages of a recovery: connecting, the handshake, restoring and resending."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from reknit.events import CheckpointRestored, WorldChanged
 
 from . import events as ev
 from . import instructions as op
+from .audit_state import AuditState
 from .config import Config
 from .divergence import Divergence
 from .joining import Joining
@@ -20,11 +21,11 @@ from .recovery_reporter import RecoveryReporter
 from .stages import Stage, Stages
 from .step_log import StepLog
 from .stepping import Stepping
-from .verification import AuditState, Diverged, Mismatch, WeightsCheck
+from .verification import Diverged, Mismatch, WeightsCheck
 
 
 class Recovery:
-    """Rebuilds the ring for each generation that includes this worker, and brings its members to the same step."""
+    """Rebuilds the ring for each generation, and brings its members to the same step."""
 
     def __init__(
         self,
@@ -55,11 +56,11 @@ class Recovery:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        self._plan = RecoveryPlan(0, "")  # The outcome of the latest handshake.
+        self._plan = RecoveryPlan(step=0)  # The outcome of the latest handshake.
         # In the current ring, one member had to restore the state for all.
         self._cold_start = False
 
-    # -------------------------------------------------------------------------------------------------- Connecting
+    # ----------------------------------------------------------------------------------- Connecting
 
     def start(self, world: WorldChanged) -> None:
         """Start to build the ring of a generation."""
@@ -97,7 +98,7 @@ class Recovery:
         self._reporter.connected()
         self._stages.enter(Stage.HANDSHAKE)
 
-    # --------------------------------------------------------------------------------------------------- Handshake
+    # ------------------------------------------------------------------------------------ Handshake
 
     def handshake(self) -> op.Handshake:
         """Exchange progress reports with all members."""
@@ -111,6 +112,15 @@ class Recovery:
         member = self._membership.member_of(self._membership.ring_world)
         assert member is not None
         digest = weights.digest_of(log.step)
+        sketch = 0
+        optimizer_digest = 0
+        if digest:
+            sketch = weights.sketch
+            optimizer_digest = weights.state
+        initial_digest = 0
+        if log.step == 0 and weights.verified:
+            initial_digest = joining.initial_digest
+
         return Report(
             worker=member.worker,
             incarnation=member.incarnation,
@@ -122,14 +132,14 @@ class Recovery:
             computed=tuple(sorted(log.computed)),
             plan=log.plan,
             chain=log.chain,
-            digest=joining.initial_digest if log.step == 0 and weights.verified else 0,
+            digest=initial_digest,
             memory=joining.last_step,
             restorable=joining.restorable,
             leaving=bool(self._leaving.reason),
             finished=log.training_finished,
             weights=digest,
-            sketch=weights.sketch if digest else 0,
-            state=weights.state if digest else 0,
+            sketch=sketch,
+            state=optimizer_digest,
             verified=weights.verified,
             total=log.total,
             ended_by=tuple(sorted(log.ended_by)),
@@ -139,37 +149,49 @@ class Recovery:
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
         """Compute the recovery plan, and carry out this worker's part of it."""
         stages = self._stages
-        me = self._config.worker
-        if not self._joining.up_to_date and any(
-            report.current for report in event.reports if report.worker == me
-        ):
-            # This worker discarded its state after it had sent its report, so the others' plan is
-            # invalid.
+        this_worker = self._config.worker
+        was_up_to_date = any(
+            report.current for report in event.reports if report.worker == this_worker
+        )
+        if was_up_to_date and not self._joining.up_to_date:
+            # This worker discarded its state after it had sent its report, so the plan that its
+            # peers compute is invalid.
             stages.on_link_failed(ev.LinkFailed("next", self._weights.mismatch, diverged=True))
             return
+
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
         try:
-            plan = self._plan = plan_recovery(
-                event.reports, self._config.slots, self._membership.generation
-            )
-            if not plan.leader:
+            plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
+            self._plan = plan
+            if plan.leader is None:
                 self._agree_on_end(event.reports, plan.step)
         except (Diverged, StaleGeneration) as error:
             stages.abort(error)
             return
-        # In the first three cases the handshake is repeated. The other members enter it at once,
-        # and wait there.
-        if plan.leader and self._membership.bypassed:
-            stages.end_ring()  # A restore loses steps, and only a new generation can fence those.
-        elif plan.leader:
-            self._cold_start = True
-            stages.enter(Stage.PREPARING_RESTORE if plan.leader == me else Stage.HANDSHAKE)
+
+        # In the first two cases the handshake is repeated. The members that have nothing to do
+        # enter it immediately, and wait there.
+        if plan.leader is not None:
+            self._start_from_leader(plan.leader)
         elif plan.need_digest:
-            if me in plan.need_digest:
+            if this_worker in plan.need_digest:
                 self._weights.requested = True
                 stages.enter(Stage.AWAITING_DIGEST)
         else:
             self._adopt(plan)
+
+    def _start_from_leader(self, leader: str) -> None:
+        """Let one member provide the state, because no member is up to date."""
+        if self._membership.bypassed:
+            # A restore loses steps, and only a new generation can fence those.
+            self._stages.end_ring()
+            return
+
+        self._cold_start = True
+        if leader == self._config.worker:
+            self._stages.enter(Stage.PREPARING_RESTORE)
+        else:
+            self._stages.enter(Stage.HANDSHAKE)
 
     def _agree_on_end(self, reports: Sequence[Report], step: int) -> None:
         """Adopt a decision to end early that this worker has missed.
@@ -179,7 +201,8 @@ class Recovery:
         log = self._log
         log.check_can_reach(step)
         for report in reports:
-            if (report.ended_by or report.interrupted) and step <= report.total < log.total:
+            ends_early = bool(report.ended_by) or report.interrupted
+            if ends_early and step <= report.total < log.total:
                 self._stepping.end_run_before(
                     report.total, frozenset(report.ended_by), interrupted=report.interrupted
                 )
@@ -193,38 +216,47 @@ class Recovery:
 
     def _adopt(self, plan: RecoveryPlan) -> None:
         weights = self._weights
-        membership = self._membership
-        me = self._config.worker
+        this_worker = self._config.worker
         weights.requested = False
         self._output.emit(op.ResendLedger())
-        if me in plan.up_to_date:
+        if this_worker in plan.up_to_date:
             self._joining.confirm_state()
             # The all-reduce must not reuse the digest that the handshake has compared.
             weights.invalidate()
             # A member that lacks the latest result keeps its slots of that step, because the sender
             # may fail too.
-            if me not in plan.lacking:
+            if this_worker not in plan.lacking:
                 self._log.assign(plan.step, plan.owners)
         else:
-            causes = [mismatch.by for mismatch in plan.diverged if mismatch.worker == me]
-            weights.corrupted |= bool(causes)
+            causes = [mismatch.by for mismatch in plan.diverged if mismatch.worker == this_worker]
+            if causes:
+                weights.corrupted = True
             weights.script_mismatches += causes.count("script")
             self._joining.start_syncing(plan.step, plan.owners, plan.chain)
+
         # All members have started together, so none of them counts as a joining worker.
         if self._cold_start:
             self._audit.unproven = False
-        if me == next((worker for worker in membership.ring if worker in plan.up_to_date), None):
-            for mismatch in plan.diverged:
-                member = next(
-                    member
-                    for member in membership.ring_world.members
-                    if member.worker == mismatch.worker
-                )
-                step = plan.furthest if mismatch.what == "result" else plan.step
-                self._divergence.report_mismatch(mismatch, step, member.incarnation, member.node)
-        self._stages.enter(Stage.STARTING_SYNC if dict(plan.syncing).get(me) else Stage.RESENDING)
+        self._report_diverged_members(plan)
 
-    # ----------------------------------------------------------------------------------------- Obtaining the state
+        if this_worker in dict(plan.syncing):
+            self._stages.enter(Stage.STARTING_SYNC)
+        else:
+            self._stages.enter(Stage.RESENDING)
+
+    def _report_diverged_members(self, plan: RecoveryPlan) -> None:
+        """Publish the plan's mismatches if this worker is the first up-to-date member."""
+        reporters = [worker for worker in self._membership.ring if worker in plan.up_to_date]
+        if not reporters or reporters[0] != self._config.worker:
+            return
+
+        members = {member.worker: member for member in self._membership.ring_world.members}
+        for mismatch in plan.diverged:
+            member = members[mismatch.worker]
+            step = plan.step_of(mismatch)
+            self._divergence.report_mismatch(mismatch, step, member.incarnation, member.node)
+
+    # -------------------------------------------------------------------------- Obtaining the state
 
     def preparing_restore(self) -> op.PrepareRestore:
         """Find the latest state that this worker can provide."""
@@ -272,12 +304,12 @@ class Recovery:
         )
         return op.FetchState(sources, membership.generation, self._plan.step)
 
-    # --------------------------------------------------------------------------------------------------- Resending
+    # ------------------------------------------------------------------------------------ Resending
 
     def resending(self) -> op.SendResult | op.ReceiveResult | None:
         """Pass the latest result around the ring if some member lacks it."""
         plan = self._plan
-        if not plan.donor:
+        if plan.donor is None:
             self._finish()
             return None
         if plan.donor == self._config.worker:

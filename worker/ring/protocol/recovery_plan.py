@@ -1,4 +1,4 @@
-"""Pure functions for the recovery decisions that all workers in a ring compute from the same inputs.
+"""Pure functions for the recovery decisions that all workers compute from the same inputs.
 
 `plan_recovery` computes a recovery plan from the workers' progress reports. It relies on two
 invariants: an up-to-date worker is at most one all-reduce result behind any other worker, and a
@@ -9,16 +9,23 @@ surviving worker keeps its micro-batches for the current step.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
-from collections.abc import Callable, Collection, Sequence
+import itertools
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from reknit.events import Range
 from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import Plan, StepDecision, StepRequests
+from reknit.worker.ring.collective.step_agreement import (
+    Plan,
+    StepDecision,
+    StepRequests,
+    nonempty_ranges,
+)
 
 from . import verification
-from .verification import Mismatch
+from .verification import Ballot, Mismatch
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,16 +62,21 @@ class Report:
     ended_by: tuple[str, ...] = ()
     interrupted: bool = False  # See `StepLog.interrupted`.
 
+    @property
+    def accepts_slots(self) -> bool:
+        """Whether the worker may be assigned micro-batches."""
+        return self.role == "active" and not self.leaving
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """Describes how a rebuilt ring resumes: at which step, with which assignment, and which workers must sync."""
+    """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync."""
 
     step: int  # The step in progress, which follows `furthest`.
-    description: str  # A summary for logs and traces.
+    description: str = ""  # A summary for logs and traces.
     furthest: int = -1  # The furthest step whose result an up-to-date member has.
     chain: int = 0  # The rolling hash after that step.
-    donor: str = ""  # The member that resends that result, if any member lacks it.
+    donor: str | None = None  # The member that resends that result, if any member lacks it.
     lacking: tuple[str, ...] = ()  # The members that lack it.
     owners: tuple[Range, ...] = ()  # The assignment of `step`, in ring order.
     orphans: int = 0  # The number of slots that have changed owners, and must be recomputed.
@@ -73,28 +85,30 @@ class RecoveryPlan:
     syncing: tuple[tuple[str, str], ...] = ()
     # If no member is up to date, the member that provides the state. The handshake is then
     # repeated.
-    leader: str = ""
+    leader: str | None = None
     up_to_date: frozenset[str] = frozenset()
     # The members with a wrong result or wrong weights. They have to resync.
     diverged: tuple[Mismatch, ...] = ()
     # The members whose digests are needed to decide a vote. The handshake is then repeated.
     need_digest: tuple[str, ...] = ()
 
+    def step_of(self, mismatch: Mismatch) -> int:
+        """Return the step in which one of the plan's mismatches was found."""
+        return self.furthest if mismatch.what == "result" else self.step
+
 
 def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> RecoveryPlan:
-    """Decide how a rebuilt ring resumes training, from the progress reports of all workers in ring order.
+    """Decide how a rebuilt ring resumes, from the progress reports of its workers in ring order.
 
     Raises:
         Diverged: The results or the weights differ, and there is no majority.
     """
-    ring = [e.worker for e in reports]
-    fresh = {e.digest for e in reports if e.current and e.digest}
-    reports = [dataclasses.replace(e, current=e.current or e.digest in fresh) for e in reports]
-    current = [e for e in reports if e.current]
+    current = _reports_with_state(reports)
     if not current:
         return _cold_start(reports)
-    furthest = max(e.held for e in current)
-    holders = [e for e in current if e.held == furthest]
+
+    furthest = max(report.held for report in current)
+    holders = [report for report in current if report.held == furthest]
     diverged, need_digest = _find_diverged(holders)
     if need_digest:
         description = (
@@ -102,129 +116,128 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
             f"{', '.join(need_digest)}"
         )
         return RecoveryPlan(furthest + 1, description, furthest, need_digest=need_digest)
-    wrong = {d.worker for d in diverged}
-    if wrong:
-        reports = [
-            dataclasses.replace(e, current=False) if e.worker in wrong else e for e in reports
-        ]
-        holders = [e for e in holders if e.worker not in wrong]
+
+    wrong = {mismatch.worker for mismatch in diverged}
+    current = [report for report in current if report.worker not in wrong]
+    holders = [report for report in holders if report.worker not in wrong]
+
     # A member that lacks more than the furthest result resyncs. This can happen after a plan has
     # replaced all owners. It also resyncs if no member can resend that result, because its holders
     # only have it as part of a copied state.
-    senders = [e.worker for e in holders if e.result]
+    senders = [report.worker for report in holders if report.result]
     oldest = furthest - 1 if senders else furthest
-    reports = [e if e.held >= oldest else dataclasses.replace(e, current=False) for e in reports]
-    current = [e for e in reports if e.current]
-    lacking = tuple(e.worker for e in current if e.held == furthest - 1)
-    known = next((e.owners for e in holders if e.owners), ())
-    eligible = [e.worker for e in current if e.role == "active" and not e.leaving]
-    # No owner has started this step, so all active members take part, even syncing ones.
-    if not known:
-        starters = (
-            [e.worker for e in reports if e.role == "active" and not e.leaving] or eligible or ring
-        )
-        owners = _initial_assignment(reports, slots, generation, starters)
-        orphans = 0
+    current = [report for report in current if report.held >= oldest]
+    lacking = tuple(report.worker for report in current if report.held < furthest)
+    donor = senders[0] if lacking else None
+
+    ring = [report.worker for report in reports]
+    up_to_date = frozenset(report.worker for report in current)
+    assignments = [report.owners for report in holders if report.owners]
+    if assignments:
+        spares = _spares(current, assignments[0])
+        owners, orphans = reassign_slots(assignments[0], ring, up_to_date, slots, spares=spares)
     else:
-        owners, orphans = reassign_slots(
-            known, ring, [e.worker for e in current], slots, spares=_spares(current, known)
-        )
-    owned = {r.worker: r for r in owners}
-    kept = sum(
-        1
-        for e in holders
-        if e.worker in owned
-        for s in e.computed
-        if owned[e.worker].first <= s < owned[e.worker].end
-    )
-    syncing = tuple(
-        (e.worker, _state_source(ring, e.worker, holders)) for e in reports if not e.current
-    )
-    description = (
-        f"step {furthest + 1} continues with {len(owners)} of {len(ring)} workers computing"
-    )
-    description += "".join(
-        f"; {d.describe(furthest if d.what == 'result' else furthest + 1)} and resyncs"
-        for d in diverged
-    )
-    if lacking:
-        description += (
-            f"; {senders[0]} resends the result of step {furthest} to {', '.join(lacking)}"
-        )
-    if orphans:
-        description += f"; {orphans} slots are recomputed, {kept} are kept"
-    if syncing:
-        description += "; " + ", ".join(f"{a} syncs from {b}" for a, b in syncing)
-    return RecoveryPlan(
+        owners = _initial_assignment(reports, slots, generation)
+        orphans = 0
+
+    outdated = [worker for worker in ring if worker not in up_to_date]
+    plan = RecoveryPlan(
         furthest=furthest,
         chain=holders[0].chain,
         step=furthest + 1,
-        donor=senders[0] if lacking else "",
+        donor=donor,
         lacking=lacking,
         owners=owners,
         orphans=orphans,
-        kept=kept,
-        syncing=syncing,
-        up_to_date=frozenset(e.worker for e in current),
+        kept=_count_kept_slots(holders, owners),
+        syncing=tuple((worker, _state_source(ring, worker, holders)) for worker in outdated),
+        up_to_date=up_to_date,
         diverged=diverged,
-        description=description,
     )
+    return dataclasses.replace(plan, description=_describe(plan, len(ring)))
+
+
+def _reports_with_state(reports: Sequence[Report]) -> list[Report]:
+    """Return the reports of the up-to-date members, and of those with the same untrained state."""
+    untrained = {report.digest for report in reports if report.current and report.digest}
+    return [report for report in reports if report.current or report.digest in untrained]
+
+
+def _count_kept_slots(holders: Sequence[Report], owners: Sequence[Range]) -> int:
+    owned = {owner.worker: range(owner.first, owner.end) for owner in owners}
+    kept = 0
+    for report in holders:
+        if report.worker in owned:
+            kept += len(set(report.computed).intersection(owned[report.worker]))
+    return kept
+
+
+def _describe(plan: RecoveryPlan, size: int) -> str:
+    parts = [f"step {plan.step} continues with {len(plan.owners)} of {size} workers computing"]
+    for mismatch in plan.diverged:
+        step = plan.step_of(mismatch)
+        parts.append(f"{mismatch.describe(step)} and resyncs")
+
+    if plan.lacking:
+        receivers = ", ".join(plan.lacking)
+        parts.append(f"{plan.donor} resends the result of step {plan.furthest} to {receivers}")
+    if plan.orphans:
+        parts.append(f"{plan.orphans} slots are recomputed, {plan.kept} are kept")
+    if plan.syncing:
+        parts.append(", ".join(f"{worker} syncs from {source}" for worker, source in plan.syncing))
+    return "; ".join(parts)
 
 
 def _find_diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
-    """Return the workers whose digests differ from the majority, and the workers whose digests are missing.
+    """Return the mismatches with the majority, and the workers whose digests are missing.
 
     Results are compared first, because a different result is enough to explain different weights.
     """
     furthest = holders[0].held
-    results = verification.majority_vote(
-        "result",
-        f"of step {furthest}",
-        [verification.Ballot(e.worker, e.chain, e.verified) for e in holders],
-    )
-    wrong = {w.worker for w in results.wrong}
-    rest = [e for e in holders if e.worker not in wrong]
-    ballots = [verification.Ballot(e.worker, e.weights, e.verified, e.sketch) for e in rest]
-    weights = verification.majority_vote("weights", f"in step {furthest + 1}", ballots)
+    ballots = [Ballot(report.worker, report.chain, report.verified) for report in holders]
+    results = verification.majority_vote("result", f"of step {furthest}", ballots)
+
+    where = f"in step {furthest + 1}"
+    voters = _without_outvoted(holders, results.wrong)
+    ballots = [
+        Ballot(voter.worker, voter.weights, voter.verified, voter.sketch) for voter in voters
+    ]
+    weights = verification.majority_vote("weights", where, ballots)
     if weights.need_digest:
         return (), weights.need_digest
-    found = (*results.wrong, *weights.wrong)
-    wrong = {w.worker for w in found}
-    states = [
-        verification.Ballot(e.worker, e.state, e.verified)
-        for e in rest
-        if e.worker not in wrong and e.state
-    ]
-    # After the last step, a tie between optimizer states cannot be repaired, but the weights are
-    # still valid.
-    vote = verification.find_minority if all(e.finished for e in holders) else _outvoted
-    return (*found, *vote("state", f"in step {furthest + 1}", states)), ()
+
+    voters = _without_outvoted(voters, weights.wrong)
+    ballots = [Ballot(voter.worker, voter.state, voter.verified) for voter in voters if voter.state]
+    if all(report.finished for report in holders):
+        # After the last step, a tie between optimizer states cannot be repaired, but the weights
+        # are still valid.
+        wrong_states = verification.find_minority("state", where, ballots)
+    else:
+        wrong_states = verification.majority_vote("state", where, ballots).wrong
+    return results.wrong + weights.wrong + wrong_states, ()
 
 
-def _outvoted(
-    what: verification.Subject, where: str, ballots: Sequence[verification.Ballot]
-) -> tuple[Mismatch, ...]:
-    return verification.majority_vote(what, where, ballots).wrong
+def _without_outvoted(reports: Sequence[Report], mismatches: Sequence[Mismatch]) -> list[Report]:
+    outvoted = {mismatch.worker for mismatch in mismatches}
+    return [report for report in reports if report.worker not in outvoted]
 
 
-def final_states_agree(ends: Sequence[tuple[int, int]]) -> bool:
-    """Return whether a run may end, given each worker's digests of the weights and of the optimizer state.
+def final_states_agree(digests: Sequence[tuple[int, int]]) -> bool:
+    """Return whether a run may end, given each worker's weight and optimizer digests.
 
     If only the optimizer states differ and there is no majority, the run still ends: the correct
     optimizer state cannot be identified, and the weights are valid.
     """
-    if len({weights for weights, _ in ends}) > 1:
+    if len({weights for weights, _ in digests}) > 1:
         return False
-    states = [
-        verification.Ballot(str(number), state) for number, (_, state) in enumerate(ends) if state
-    ]
+    states = [Ballot(str(rank), state) for rank, (_, state) in enumerate(digests) if state]
     return not verification.find_minority("state", "", states)
 
 
 def reassign_slots(
-    known: Sequence[Range],
+    previous: Sequence[Range],
     ring: Sequence[str],
-    current: Sequence[str],
+    current: Collection[str],
     slots: int,
     spares: Sequence[str] = (),
 ) -> tuple[tuple[Range, ...], int]:
@@ -237,7 +250,7 @@ def reassign_slots(
     half. If the ring was reordered, all slots are split evenly among the surviving owners.
 
     Args:
-        known: The previous assignment, in slot order.
+        previous: The previous assignment, in slot order.
         ring: The members of the new ring, in ring order.
         current: The members that are up to date.
         spares: The up-to-date members that have no slots and may take some.
@@ -245,94 +258,99 @@ def reassign_slots(
     Returns:
         The new assignment, and the number of slots that have changed owners.
     """
-    place = {w: i for i, w in enumerate(ring)}
-    alive = [r for r in known if r.worker in place and r.worker in current and r.end > r.first]
-    if not alive:
-        able = [w for w in ring if w in current]
-        return micro_batch_assignment.split(slots, able), slots
-    if [place[r.worker] for r in alive] != sorted(place[r.worker] for r in alive):
-        fresh = micro_batch_assignment.split(
-            slots, [w for w in ring if w in {r.worker for r in alive}]
-        )
-        before = {s: r.worker for r in alive for s in range(r.first, r.end)}
-        moved = sum(before.get(s) != r.worker for r in fresh for s in range(r.first, r.end))
-        return tuple(r for r in fresh if r.end > r.first), moved
-    spans = {r.worker: [r.first, r.end] for r in alive}
-    order: list[str] = [r.worker for r in alive]
-    orphans = slots - sum(r.end - r.first for r in alive)
-    for index in range(len(alive) + 1):
-        left = alive[index - 1] if index > 0 else None
-        right = alive[index] if index < len(alive) else None
-        low = left.end if left else 0
-        high = right.first if right else slots
-        if low >= high:
+    candidates = [worker for worker in ring if worker in current]
+    survivors = [owner for owner in nonempty_ranges(previous) if owner.worker in candidates]
+    if not survivors:
+        return micro_batch_assignment.split(slots, candidates), slots
+
+    ranks = {worker: rank for rank, worker in enumerate(ring)}
+    in_slot_order = [owner.worker for owner in survivors]
+    in_ring_order = sorted(in_slot_order, key=lambda worker: ranks[worker])
+    if in_slot_order == in_ring_order:
+        owners = _fill_gaps(survivors, spares, ranks, slots)
+    else:
+        owners = nonempty_ranges(micro_batch_assignment.split(slots, in_ring_order))
+    moved = _assigned_slots(owners) - _assigned_slots(survivors)
+    return owners, len(moved)
+
+
+def _assigned_slots(owners: Sequence[Range]) -> set[tuple[str, int]]:
+    return {(owner.worker, slot) for owner in owners for slot in range(owner.first, owner.end)}
+
+
+def _fill_gaps(
+    survivors: Sequence[Range], spares: Sequence[str], ranks: Mapping[str, int], slots: int
+) -> tuple[Range, ...]:
+    """Divide each gap between the survivors' ranges among the spares in it, or its neighbors."""
+    counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
+    for left, right in itertools.pairwise([None, *survivors, None]):
+        gap_start = 0
+        gap_end = slots
+        takers = list(spares)
+        if left is not None:
+            gap_start = left.end
+            takers = [spare for spare in takers if ranks[spare] > ranks[left.worker]]
+        if right is not None:
+            gap_end = right.first
+            takers = [spare for spare in takers if ranks[spare] < ranks[right.worker]]
+        if gap_start >= gap_end:
             continue
-        between = [
-            s
-            for s in spares
-            if (left is None or place[s] > place[left.worker])
-            and (right is None or place[s] < place[right.worker])
-        ]
-        if between:
-            for r in micro_batch_assignment.split(high - low, between):
-                spans[r.worker] = [low + r.first, low + r.end]
-            at = order.index(right.worker) if right else len(order)
-            order[at:at] = between
-        elif left is None:
-            assert right is not None
-            spans[right.worker][0] = low
-        elif right is None:
-            spans[left.worker][1] = high
-        else:
-            middle = low + (high - low + 1) // 2
-            spans[left.worker][1] = middle
-            spans[right.worker][0] = middle
-    owners = tuple(
-        Range(worker=w, first=spans[w][0], end=spans[w][1])
-        for w in order
-        if spans[w][1] > spans[w][0]
-    )
-    return owners, orphans
+
+        if not takers:
+            takers = [neighbor.worker for neighbor in (left, right) if neighbor is not None]
+        for share in micro_batch_assignment.split(gap_end - gap_start, takers):
+            counts[share.worker] += share.end - share.first
+
+    owners = []
+    first = 0
+    for worker in ranks:
+        owners.append(Range(worker=worker, first=first, end=first + counts[worker]))
+        first += counts[worker]
+    return nonempty_ranges(owners)
 
 
 def _cold_start(reports: Sequence[Report]) -> RecoveryPlan:
-    ring = [e.worker for e in reports]
-    leader = max(
-        reports, key=lambda e: (max(e.memory + 1, e.restorable), e.memory, -ring.index(e.worker))
-    )
+    """Choose the member with the latest state, preferring memory and then the lowest rank."""
+
+    def progress(report: Report) -> tuple[int, int]:
+        available_steps = max(report.memory + 1, report.restorable)
+        return available_steps, report.memory
+
+    leader = max(reports, key=progress)
     if leader.memory >= 0 and leader.memory + 1 >= leader.restorable:
-        found = f"has a snapshot of step {leader.memory} in memory"
+        action = f"has a snapshot of step {leader.memory} in memory"
     elif leader.restorable >= 0:
-        found = f"restores the checkpoint of step {leader.restorable}"
+        action = f"restores the checkpoint of step {leader.restorable}"
     else:
-        found = "starts from scratch"
+        action = "starts from scratch"
+
     description = (
-        f"no worker has the current state: {leader.worker} {found}, and the other workers sync "
+        f"no worker has the current state: {leader.worker} {action}, and the other workers sync "
         "from it"
     )
     return RecoveryPlan(0, description, leader=leader.worker)
 
 
 def _initial_assignment(
-    reports: Sequence[Report], slots: int, generation: int, starters: Sequence[str]
+    reports: Sequence[Report], slots: int, generation: int
 ) -> tuple[Range, ...]:
-    ring = [e.worker for e in reports]
-    plans = [
-        e.plan
-        for e in reports
-        if e.plan is not None
-        and step_agreement.is_applicable(e.plan, slots, generation, ring, starters)
-    ]
-    latest = max(plans, key=lambda p: p.version, default=None)
-    ranges = latest.ranges if latest is not None else micro_batch_assignment.split(slots, starters)
-    return tuple(r for r in ranges if r.end > r.first)
+    """Assign a step that no owner has started. All active members take part, even syncing ones."""
+    ring = [report.worker for report in reports]
+    starters = [report.worker for report in reports if report.accepts_slots]
+    if not starters:
+        starters = ring
+
+    plans = [report.plan for report in reports if report.plan is not None]
+    for plan in sorted(plans, key=lambda plan: plan.version, reverse=True):
+        if step_agreement.is_applicable(plan, slots, generation, ring, starters):
+            return nonempty_ranges(plan.ranges)
+    return nonempty_ranges(micro_batch_assignment.split(slots, starters))
 
 
-def _spares(current: Sequence[Report], known: Sequence[Range]) -> list[str]:
-    owning = {r.worker for r in known}
-    return [
-        e.worker for e in current if e.worker not in owning and e.role == "active" and not e.leaving
-    ]
+def _spares(current: Sequence[Report], owners: Sequence[Range]) -> list[str]:
+    owning = {owner.worker for owner in owners}
+    idle = [report for report in current if report.worker not in owning]
+    return [report.worker for report in idle if report.accepts_slots]
 
 
 def _state_source(ring: Sequence[str], worker: str, holders: Sequence[Report]) -> str:
@@ -352,7 +370,7 @@ def decide_step(
     used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> StepDecision:
-    """Make the end-of-step decision like `step_agreement.decide`, also handling early exits from the loop.
+    """Decide like `step_agreement.decide`, but also handle early exits from the training loop.
 
     A worker whose script has exited the training loop contributes no gradients, so the step is not
     committed. If the script that has run the most steps has exited the loop, the run ends on all
@@ -373,13 +391,16 @@ def decide_step(
             used=used,
             too_few=too_few,
         )
-    gone = requests.left_loop | requests.leaving
-    staying = [
-        w for w in ring if w not in gone and (w in current or any(r.worker == w for r in owners))
-    ]
+
+    with_state = set(current) | {owner.worker for owner in owners}
+    staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
     ends_run = requests.left_since <= requests.runs_since or not staying
+    next_owners: tuple[Range, ...] = ()
+    if not ends_run:
+        next_owners, _ = reassign_slots(owners, ring, staying, slots)
+
     return StepDecision(
-        owners=() if ends_run else reassign_slots(owners, ring, staying, slots)[0],
+        owners=next_owners,
         leaving=requests.leaving,
         ledger=requests.ledger,
         chain=requests.chain,

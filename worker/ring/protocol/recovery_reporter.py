@@ -15,7 +15,7 @@ from .recovery_plan import RecoveryPlan
 
 
 class RecoveryReporter:
-    """Records the times of the phases of a recovery, from the stall to the first commit of the new ring."""
+    """Times the phases of a recovery, from the stall to the first commit of the new ring."""
 
     def __init__(self, worker: str, output: Output, membership: Membership) -> None:
         self.latest_trace = ""  # The trace of the latest membership change.
@@ -24,7 +24,8 @@ class RecoveryReporter:
         self._output = output
         self._membership = membership
         self._trace = ""  # The trace of the current ring.
-        self._connect_start = self._connect_end = 0.0
+        self._connect_start = 0.0
+        self._connect_end = 0.0
         # The time and the cause of a break that was reported.
         self._last_break: tuple[float, str] | None = None
         self._stalled_since: float | None = None
@@ -61,27 +62,27 @@ class RecoveryReporter:
         self._connect_end = self._output.now
 
     def recovered(self, plan: RecoveryPlan) -> None:
-        """Emit the spans and the `RingLinked` event of a ring that has been rebuilt and is ready to train."""
+        """Emit the spans and the `RingLinked` event of a rebuilt ring that is ready to train."""
         output = self._output
         membership = self._membership
         self.awaits_first_commit = True
         if membership.bypassed:
             self.stalled()  # This ensures that its first commit is reported.
             return
+
         start = self._connect_start
         connected = self._connect_end
         trace = self._trace
         if self._last_break is not None:
-            output.emit(
-                op.RecordSpan(
-                    "ring.broken", self._last_break[0], start, trace, error=self._last_break[1]
-                )
-            )
+            broken_at, cause = self._last_break
+            output.emit(op.RecordSpan("ring.broken", broken_at, start, trace, error=cause))
             self._last_break = None
+
         size = {"generation": membership.generation, "members": len(membership.ring)}
         output.emit(op.RecordSpan("ring.link", start, connected, trace, size))
         attributes: dict[str, str | int] = {"decision": plan.description, "step": plan.step}
         output.emit(op.RecordSpan("ring.handshake", connected, output.now, trace, attributes))
+
         linked = RingLinked(
             worker=self._worker,
             incarnation=membership.incarnation,
@@ -108,12 +109,16 @@ class RecoveryReporter:
             )
         if self._stalled_since is None:
             return
+
         seconds = output.now - self._stalled_since
         self._stalled_since = None
+        if not publish:
+            return
+
         worker = self._worker
         generation = commit.generation
         step = commit.step
-        if publish and bypassed:
+        if bypassed:
             output.publish(
                 RingRepaired(
                     worker=worker,
@@ -123,7 +128,7 @@ class RecoveryReporter:
                     seconds=seconds,
                 )
             )
-        elif publish:
+        else:
             recovered = RingRecovered(
                 worker=worker,
                 generation=generation,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from typing import Literal
 
 from reknit.events import RingBroken
 
@@ -69,7 +70,7 @@ class Stages:
         self.current = stage
 
     def end_ring(self) -> None:
-        """Give up the current ring, and wait for the next generation."""
+        """Abandon the current ring, and wait for the next generation."""
         self.current = Stage.IDLE
         self._weights.requested = False
         self._membership.activate_pending_world()
@@ -96,13 +97,22 @@ class Stages:
     def _report_broken_link(self, failure: ev.LinkFailed) -> None:
         membership = self._membership
         mismatch = self._weights.mismatch
-        if mismatch or failure.invalidated:  # This worker has aborted the link itself.
-            failure = ev.LinkFailed(
-                failure.side, mismatch or failure.invalidated, diverged=bool(mismatch)
-            )
+        # In the first two cases, this worker has aborted the link itself.
+        if mismatch:
+            failure = ev.LinkFailed(failure.side, mismatch, diverged=True)
+        elif failure.invalidated:
+            failure = ev.LinkFailed(failure.side, failure.invalidated)
         elif failure.send_error:
             failure = ev.LinkFailed("next", failure.send_error)
-        peer = membership.neighbor(-1 if failure.side == "previous" else 1)
+
+        side: Literal["previous", "next"]
+        if failure.side == "previous":
+            side = "previous"
+            peer = membership.neighbor(-1)
+        else:
+            side = "next"
+            peer = membership.neighbor(1)
+
         self._output.publish(
             RingBroken(
                 worker=self._log.worker,
@@ -110,7 +120,7 @@ class Stages:
                 generation=membership.generation,
                 step=self._log.step,
                 peer=peer,
-                side="previous" if failure.side == "previous" else "next",
+                side=side,
                 error=failure.reason,
                 unmade=failure.unmade,
                 diverged=failure.diverged,

@@ -1,11 +1,11 @@
-"""The ring protocol of one worker, as a state machine without threads, locks, clocks, sockets or tensors.
+"""The ring protocol of one worker, as a state machine without threads, clocks, I/O or tensors.
 
 A driver calls it under one lock, and passes in the current time:
 
-    protocol.handle(event, now)     # Process an input event.
-    protocol.next_task(now)         # Get the training thread's next task. If None, wait for `Wake`.
-    protocol.next_operation(now)    # Get the ring thread's next operation. If None, wait for `Wake`.
-    protocol.take_effects()         # Collect the side effects after each of the calls above.
+    protocol.handle(event, now)   # Process an input event.
+    protocol.next_task(now)       # Get the training thread's next task. If None, wait for `Wake`.
+    protocol.next_operation(now)  # Get the ring thread's next operation. If None, wait for `Wake`.
+    protocol.take_effects()       # Collect the side effects after each of the calls above.
 
 This module assembles the parts, and routes events and stages to them. Each part changes only its
 own attributes. docs/design/ring-protocol.md describes the parts, the stages and the invariants.
@@ -24,6 +24,7 @@ from reknit.worker.ring.collective.step_agreement import StepRequests
 from . import events as ev
 from . import instructions as op
 from . import tasks
+from .audit_state import AuditState, DataQueries
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
 from .divergence import Divergence
@@ -38,7 +39,7 @@ from .stages import Stage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .stepping import Stepping
-from .verification import AuditState, DataQueries, WeightsCheck
+from .verification import WeightsCheck
 
 _LEAVE_POLL_INTERVAL = 0.5
 
@@ -63,7 +64,7 @@ threads.
 
 
 class RingProtocol:
-    """The state machine that decides what one worker does next: compute, all-reduce, recover, sync or leave."""
+    """Decides what one worker does next: compute, all-reduce, recover, sync or leave."""
 
     def __init__(
         self,
@@ -77,60 +78,67 @@ class RingProtocol:
     ) -> None:
         # Each part uses only the parts before it.
         self.config = config
-        self.output = output = Output(now)
-        self.membership = membership = Membership(config, output, incarnation)
-        self.reporter = reporter = RecoveryReporter(config.worker, output, membership)
-        self.log = log = StepLog(config.worker, data, output, membership, shape=shape, total=total)
-        self.weights = weights = WeightsCheck(enabled=config.verify_weights)
-        self.audit = audit = AuditState(
-            log, data, enabled=config.verify_weights and not config.alone
+        self.output = Output(now)
+        self.membership = Membership(config, self.output, incarnation)
+        self.reporter = RecoveryReporter(config.worker, self.output, self.membership)
+        self.log = StepLog(
+            config.worker, data, self.output, self.membership, shape=shape, total=total
         )
-        self.stages = stages = Stages(output, membership, log, weights, reporter)
-        self.joining = joining = Joining(output, log, weights, audit)
+        self.weights = WeightsCheck(enabled=config.verify_weights)
+        self.audit = AuditState(self.log, data, enabled=config.verify_weights and not config.alone)
+        self.stages = Stages(self.output, self.membership, self.log, self.weights, self.reporter)
+        self.joining = Joining(self.output, self.log, self.weights, self.audit)
         self.source = StateSource()
         self.checkpoints = CheckpointRequests(config.checkpoints, config.grace, now)
-        self.leaving = leaving = Leaving(output, membership, log, joining, self.checkpoints)
+        self.leaving = Leaving(
+            self.output, self.membership, self.log, self.joining, self.checkpoints
+        )
         self.divergence = Divergence(
             config,
-            output,
-            membership=membership,
-            log=log,
-            stages=stages,
-            joining=joining,
-            weights=weights,
-            audit=audit,
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
+            weights=self.weights,
+            audit=self.audit,
         )
         self.stepping = Stepping(
             config,
-            output,
-            membership=membership,
-            log=log,
-            stages=stages,
-            joining=joining,
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
             source=self.source,
-            leaving=leaving,
+            leaving=self.leaving,
             checkpoints=self.checkpoints,
             divergence=self.divergence,
-            weights=weights,
-            audit=audit,
-            reporter=reporter,
+            weights=self.weights,
+            audit=self.audit,
+            reporter=self.reporter,
         )
         self.recovery = Recovery(
             config,
-            output,
-            membership=membership,
-            log=log,
-            stages=stages,
-            joining=joining,
-            leaving=leaving,
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
+            leaving=self.leaving,
             divergence=self.divergence,
             stepping=self.stepping,
-            weights=weights,
-            audit=audit,
-            reporter=reporter,
+            weights=self.weights,
+            audit=self.audit,
+            reporter=self.reporter,
         )
         self.finishing = Finishing(
-            output, membership=membership, log=log, stages=stages, joining=joining, weights=weights
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
+            weights=self.weights,
         )
         self._handlers = self._route_events()
         self._operations = self._route_stages()
@@ -143,7 +151,7 @@ class RingProtocol:
             self.output.wake()
 
     def take_effects(self) -> list[op.Effect]:
-        """Return and clear the pending side effects of the protocol, which the driver must perform in order."""
+        """Return and clear the pending side effects, which the driver must perform in order."""
         return self.output.take()
 
     def next_task(self, now: float) -> tasks.Task | None:
@@ -153,7 +161,10 @@ class RingProtocol:
         """
         output = self.output
         output.now = now
-        task = self._select_task() if output.error is None else None
+        task = None
+        if output.error is None:
+            task = self._select_task()
+
         if isinstance(task, (tasks.Compute, tasks.Audit)):
             output.enter("compute")
         elif task is None and output.phase in {"compute", "user"}:
@@ -161,7 +172,7 @@ class RingProtocol:
         return task
 
     def next_operation(self, now: float) -> op.Operation | None:
-        """Return the ring thread's next network operation, or None if the thread must wait (see `poll_interval`).
+        """Return the ring thread's next operation, or None if it must wait (see `poll_interval`).
 
         The reply to the previous operation must have been handled.
         """
@@ -173,20 +184,20 @@ class RingProtocol:
                 return operation
 
     def step_requests(self, observed: ev.Observations, now: float) -> StepRequests | None:
-        """Return this worker's contribution to the control message, or None until it has computed all digests."""
+        """Return this worker's part of the control message, or None while digests are pending."""
         self.output.now = now
-        return self.stepping.requests(observed) if self.stepping.requests_ready() else None
+        if not self.stepping.requests_ready():
+            return None
+        return self.stepping.requests(observed)
 
     @property
     def poll_interval(self) -> float | None:
-        """Seconds after which the idle ring thread must recheck a leaving worker's deadline, or None for no limit."""
-        return (
-            _LEAVE_POLL_INTERVAL
-            if self.leaving.reason and self.stages.current is Stage.IDLE
-            else None
-        )
+        """Seconds after which the idle ring thread must recheck the deadline to leave, if any."""
+        if self.leaving.reason and self.stages.current is Stage.IDLE:
+            return _LEAVE_POLL_INTERVAL
+        return None
 
-    # ------------------------------------------------------------------------------------------------------ Routing
+    # -------------------------------------------------------------------------------------- Routing
 
     def _select_task(self) -> tasks.Task | None:
         joining = self.joining
@@ -198,10 +209,12 @@ class RingProtocol:
             return task
         if self.log.training_step is not None and not joining.syncing:
             return self.stepping.task(self.log.training_step, finished=self.finishing.finished)
-        return tasks.Leave(exit_reason) if exit_reason else joining.begin_task()
+        if exit_reason:
+            return tasks.Leave(exit_reason)
+        return joining.begin_task()
 
     def _route_stages(self) -> dict[Stage, Callable[[], op.Operation | None]]:
-        """Return for each stage a function that returns its operation, moves to another stage, or does neither."""
+        """Map each stage to a function that returns an operation, changes the stage, or waits."""
         return {
             Stage.IDLE: self._idle,
             Stage.JOINING: self.recovery.joining,
@@ -271,29 +284,40 @@ class RingProtocol:
             ev.GoodbyeSent: self.finishing.on_goodbye_sent,
         }
 
-    # ------------------------------------------------------------------------------------------------ Outside a ring
+    # ------------------------------------------------------------------------------- Outside a ring
 
     def _idle(self) -> op.Operation | None:
-        """React to the latest membership: connect to its ring, catch up with it as a joining worker, or exit."""
+        """React to the latest membership: connect to its ring, catch up with it, or exit."""
         membership = self.membership
         world = self.membership.world
         if membership.closed:
             self.stages.enter(Stage.STOPPED)
             return None
+
+        operation = None
         if world is not None and membership.outdated:
-            unexamined = world.generation > membership.examined_generation
-            if self.leaving.may_exit(world) or (unexamined and world.status == "finished"):
-                self.leaving.exit(world.reason or "the run has ended")
-                self.stages.enter(Stage.STOPPED)
-                return None
-            if unexamined and membership.member_of(world) is not None and world.status == "running":
-                self.recovery.start(world)
-                return None
-            if unexamined and (operation := self._stay_outside(world)) is not None:
-                return operation
-        if self.output.phase not in {"starting", "sync"}:
+            operation = self._react_to_generation(world)
+
+        is_waiting = operation is None and self.stages.current is Stage.IDLE
+        if is_waiting and self.output.phase not in {"starting", "sync"}:
             self.output.enter("wait")
-        return None
+        return operation
+
+    def _react_to_generation(self, world: WorldChanged) -> op.StartCatchUp | None:
+        is_new = world.generation > self.membership.examined_generation
+        has_finished = is_new and world.status == "finished"
+        if has_finished or self.leaving.may_exit(world):
+            self.leaving.exit(world.reason or "the run has ended")
+            self.stages.enter(Stage.STOPPED)
+            return None
+        if not is_new:
+            return None
+
+        is_member = self.membership.member_of(world) is not None
+        if is_member and world.status == "running":
+            self.recovery.start(world)
+            return None
+        return self._stay_outside(world)
 
     def _stay_outside(self, world: WorldChanged) -> op.StartCatchUp | None:
         if self.membership.stay_outside(world):
@@ -301,24 +325,21 @@ class RingProtocol:
             # admitted again.
             self.joining.doubt_state()
             self.output.wake()
-        if (
-            self.membership.member_of(world) is not None
-            or self.membership.evicted
-            or not world.members
-        ):
+
+        is_member = self.membership.member_of(world) is not None
+        if is_member or self.membership.evicted or not world.members:
             return None
         return self.joining.start_catching_up(world)
 
-    # ---------------------------------------------------------------------------------- Events for more than one part
+    # ---------------------------------------------------------------- Events for more than one part
 
     def _on_membership_changed(self, event: ev.MembershipChanged) -> None:
         if not self.membership.is_new(event.world):
             return
         self.reporter.membership_changed(event.trace)
-        if (
-            self.membership.receive(event.world, is_training=self.stages.is_training)
-            and self.membership.generation
-        ):
+        is_immediate = self.membership.receive(event.world, is_training=self.stages.is_training)
+        has_had_ring = self.membership.generation > 0
+        if is_immediate and has_had_ring:
             self.reporter.stalled()
 
     def _on_deaths_reported(self, event: ev.DeathsReported) -> None:

@@ -12,24 +12,30 @@ interrupted.
 
 
 class StateSource:
-    """The open requests for a copy of this worker's state, and the catch-up streams that it serves."""
+    """The open requests for a copy of this worker's state, and its catch-up streams."""
 
     def __init__(self) -> None:
         self.requests: list[CopyRequest] = []
         self._interrupted_streams = 0
-        self._reconnect_deadline = 0.0, -1  # A time and a step, both of which must have passed.
+        # A time and a step, both of which must have passed.
+        self._reconnect_deadline: tuple[float, int] | None = None
 
     def is_copy_due(self, step: int) -> bool:
         """Return whether the training thread must copy its state before `step`."""
         return any(not request.started and step >= request.min_step for request in self.requests)
 
     def is_needed(self, observed: ev.Observations, now: float, step: int) -> bool:
-        """Return whether a joining worker is catching up from this worker, or may reconnect to do so."""
+        """Return whether a joining worker is catching up from this worker, or may reconnect."""
         if observed.interrupted_streams > self._interrupted_streams:
             self._interrupted_streams = observed.interrupted_streams
             self._reconnect_deadline = now + RECONNECT_GRACE, step + 1
+
+        if observed.open_streams > 0:
+            return True
+        if self._reconnect_deadline is None:
+            return False
         last_time, last_step = self._reconnect_deadline
-        return observed.open_streams > 0 or now < last_time or step <= last_step
+        return now < last_time or step <= last_step
 
     def on_copy_requested(self, event: ev.CopyRequested) -> None:
         """Add a request."""
@@ -42,7 +48,8 @@ class StateSource:
     def on_copy_started(self, event: ev.CopyStarted) -> None:
         """Mark the requests that the copy in progress will answer."""
         for request in self.requests:
-            request.started |= event.step >= request.min_step
+            if event.step >= request.min_step:
+                request.started = True
 
     def on_copy_finished(self, event: ev.CopyFinished) -> None:
         """Answer the requests for which the copy is recent enough."""

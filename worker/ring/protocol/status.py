@@ -29,7 +29,7 @@ class Status:
 
     @property
     def incarnation(self) -> int:
-        """The incarnation of this worker, which increases when it registers again after an eviction."""
+        """This worker's incarnation, which increases when it registers again after an eviction."""
         return self._protocol.membership.incarnation
 
     @property
@@ -203,7 +203,9 @@ class Status:
         other forever.
         """
         joining = self._protocol.joining
-        return joining.has_state and not (joining.syncing or joining.catching_up or self.closed)
+        if joining.syncing or joining.catching_up:
+            return False
+        return joining.has_state and not self.closed
 
     def used_slots(self, step: int) -> int:
         """Return the number of slots of a step that contain samples."""
@@ -224,20 +226,23 @@ class Status:
         return self._protocol.weights.digest_of(step), self._protocol.weights.state
 
     def remaining_grace(self, now: float) -> float:
-        """Return how many more seconds this worker may spend on checkpoints, which is infinite unless it is leaving."""
+        """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
         return self._protocol.checkpoints.remaining_grace(now)
 
     def surviving_members(self) -> list[Member]:
-        """Return the members of the current ring that have neither been reported as failed nor been removed since."""
+        """Return the members of the current ring that have neither failed nor been removed."""
         membership = self._protocol.membership
         world = membership.world
         if world is None or world.status == "finished":
             world = membership.ring_world
+
         present = {
-            (one.worker, one.incarnation)
-            for one in world.members
-            if one.worker not in membership.dead
+            (member.worker, member.incarnation)
+            for member in world.members
+            if member.worker not in membership.dead
         }
         return [
-            one for one in membership.ring_world.members if (one.worker, one.incarnation) in present
+            member
+            for member in membership.ring_world.members
+            if (member.worker, member.incarnation) in present
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from reknit._utils.errors import StaleGeneration
 from reknit.events import Range
@@ -12,10 +13,16 @@ from reknit.worker.ring.collective.step_agreement import Plan, SlotNote
 
 from . import events as ev
 from . import instructions as op
+from .audit_state import DataQueries
 from .membership import Membership
 from .output import Output
 from .tasks import Compute, Result
-from .verification import DataQueries
+
+
+class _CachedSlots(NamedTuple):
+    step: int
+    owners: tuple[Range, ...]
+    slots: list[int]
 
 
 class StepLog:
@@ -59,10 +66,10 @@ class StepLog:
         self._membership = membership
         self._plan: Plan | None = None
         self._computing: set[int] = set()
-        self._orphans: set[int] = set()
-        self._own_slots: tuple[int, tuple[Range, ...], list[int]] = -1, (), []
+        self._orphans: set[int] = set()  # The slots that this worker took over in a recovery.
+        self._own_slots = _CachedSlots(self.step, self.owners, slots=[])
 
-    # ----------------------------------------------------------------------------------------------------- Queries
+    # -------------------------------------------------------------------------------------- Queries
 
     @property
     def generation(self) -> int:
@@ -72,11 +79,14 @@ class StepLog:
     @property
     def plan(self) -> Plan | None:
         """The latest assignment that the shards service has proposed for the current generation."""
-        return (
-            self._plan
-            if self._plan is not None and self._plan.generation == self.generation
-            else None
-        )
+        if self._plan is None or self._plan.generation != self.generation:
+            return None
+        return self._plan
+
+    @property
+    def applied_steps(self) -> int:
+        """The number of steps in the training thread's weights, which is 0 before it has any."""
+        return self.training_step or 0
 
     @property
     def training_finished(self) -> bool:
@@ -89,40 +99,35 @@ class StepLog:
         The lock need not be held.
         """
         used = self.data.used_slots(step)
-        return [
-            slot
-            for r in self.owners
-            if r.worker == self.worker
-            for slot in range(r.first, min(r.end, used))
-        ]
-
-    def own_slots(self) -> list[int]:
-        """Return the indices of this worker's nonempty micro-batches in the current step, in order."""
-        # The result is cached, because each step needs it about ten times.
-        step, owners, slots = self._own_slots
-        if step != self.step or owners is not self.owners:
-            step = self.step
-            owners = self.owners
-            slots = self.slots_of(step)
-            self._own_slots = step, owners, slots
+        slots: list[int] = []
+        for owner in self.owners:
+            if owner.worker == self.worker:
+                slots.extend(range(owner.first, min(owner.end, used)))
         return slots
 
+    def own_slots(self) -> list[int]:
+        """Return the indices of this worker's nonempty micro-batches in the current step."""
+        # The result is cached, because each step needs it about ten times.
+        cached = self._own_slots
+        if cached.step != self.step or cached.owners is not self.owners:
+            cached = _CachedSlots(self.step, self.owners, self.slots_of(self.step))
+            self._own_slots = cached
+        return cached.slots
+
     def free_slot(self) -> int | None:
-        """Return the first of this worker's slots in the current step that the training thread has not started."""
+        """Return this worker's first slot that the training thread has not started, if any."""
         if self.step < self.total:
             for slot in self.own_slots():
                 if slot not in self.computed and slot not in self._computing:
                     return slot
         return None
 
-    # ------------------------------------------------------------------------------------------------------- Slots
+    # ---------------------------------------------------------------------------------------- Slots
 
     def on_plan_received(self, event: ev.PlanReceived) -> None:
         """Keep an assignment from the shards service if it is the latest."""
-        plan = event.plan
-        known = self._plan
-        if known is None or (plan.generation, plan.version) > (known.generation, known.version):
-            self._plan = plan
+        if self._plan is None or event.plan.revision > self._plan.revision:
+            self._plan = event.plan
 
     def on_slot_abandoned(self, event: ev.SlotAbandoned) -> None:
         """Make a slot free again."""
@@ -135,7 +140,7 @@ class StepLog:
     def start_slot(self, slot: int) -> Compute:
         """Assign a free slot to the training thread."""
         self._computing.add(slot)
-        return Compute(self.step, slot, slot in self._orphans)
+        return Compute(self.step, slot, orphan=slot in self._orphans)
 
     def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
         """Store a sum of slots, or release it if it is not `valid` or not needed.
@@ -145,9 +150,10 @@ class StepLog:
         slots = event.sum.slots
         self._computing.difference_update(slots)
         missing = set(self.own_slots()) - self.computed.keys()
-        if event.step != self.step or not missing.issuperset(slots) or not valid:
+        is_needed = event.step == self.step and missing.issuperset(slots)
+        if not (valid and is_needed):
             # A recovery has made some of these slots obsolete. A sum cannot be divided, so the
-            # others are recomputed.
+            # remaining slots are recomputed.
             self._output.emit(op.ReleaseBuffers((event.sum.buffer,)))
             return False
         self.computed |= dict.fromkeys(slots, event.sum)
@@ -155,17 +161,20 @@ class StepLog:
         return True
 
     def assign(self, step: int, owners: tuple[Range, ...]) -> None:
-        """Continue `step` with a new micro-batch assignment, keeping the gradients that this worker still owns."""
-        before = set(self.own_slots()) if step == self.step else set()
-        if step != self.step:
+        """Continue `step` with a new assignment, keeping the sums that this worker still owns."""
+        if step == self.step:
+            before = set(self.own_slots())
+        else:
+            before = set()
             self.release_slots()
             self._computing.clear()
+
         self.step = step
         self.owners = owners
         own = set(self.own_slots())
         self._orphans = own - before if before else set()
         self._release_sums(
-            [item for item in self.computed.values() if not own.issuperset(item.slots)]
+            [slot_sum for slot_sum in self.computed.values() if not own.issuperset(slot_sum.slots)]
         )
 
     def clear_assignment(self) -> None:
@@ -179,13 +188,13 @@ class StepLog:
     def _release_sums(self, sums: Iterable[SlotSum]) -> None:
         distinct = dict.fromkeys(sums)
         if distinct:
-            self._output.emit(op.ReleaseBuffers(tuple(item.buffer for item in distinct)))
-        for item in distinct:
-            for slot in item.slots:
+            self._output.emit(op.ReleaseBuffers(tuple(slot_sum.buffer for slot_sum in distinct)))
+        for slot_sum in distinct:
+            for slot in slot_sum.slots:
                 del self.computed[slot]
                 self.notes.pop(slot, None)
 
-    # ----------------------------------------------------------------------------------------------------- Results
+    # -------------------------------------------------------------------------------------- Results
 
     def append(self, result: Result) -> None:
         """Store the result of a committed step, and advance to the next step."""
@@ -226,7 +235,7 @@ class StepLog:
     def release_applied_results(self) -> None:
         """Release the results that the training thread has applied."""
         # The latest result is kept, because after a failure some member may lack exactly that one.
-        self.release_results_before(min(self.training_step or 0, self.step - 1))
+        self.release_results_before(min(self.applied_steps, self.step - 1))
 
     def release_results_before(self, end: int) -> None:
         """Release the results of the steps before `end`."""
@@ -237,10 +246,10 @@ class StepLog:
         """Remove a corrupted result, so that it is never sent."""
         del self.results[step]
 
-    # ---------------------------------------------------------------------------------------------- End of the run
+    # ------------------------------------------------------------------------------- End of the run
 
     def end_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
-        """End the run with the state before `step`, because workers have left the loop or were asked to leave."""
+        """End the run before `step`, because workers have left the loop or have to leave."""
         self.total = step
         self.ended_by = ended_by
         self.interrupted = interrupted
@@ -249,8 +258,9 @@ class StepLog:
             self.release_slots()
 
     def check_can_reach(self, step: int) -> None:
-        """Raise `StaleGeneration` if the ring is at `step`, although this worker has agreed to end earlier."""
-        if (self.ended_by or self.interrupted) and self.total < step:
+        """Raise `StaleGeneration` if this worker has agreed to end before the ring's `step`."""
+        ends_early = bool(self.ended_by) or self.interrupted
+        if ends_early and self.total < step:
             raise StaleGeneration(
                 f"this worker stopped training after step {self.total - 1}, but the other workers "
                 "have continued",

@@ -1,4 +1,4 @@
-"""The steps of a ring that is training: the training thread's tasks, the all-reduce, and the commit."""
+"""The steps of a running ring: the training thread's tasks, the all-reduce, and the commit."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from reknit.worker.ring.collective.step_agreement import (
 from . import events as ev
 from . import instructions as op
 from . import recovery_plan, tasks
+from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
 from .divergence import Divergence
@@ -26,7 +27,7 @@ from .stages import Stage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .tasks import Result
-from .verification import AuditState, WeightsCheck
+from .verification import WeightsCheck
 
 
 class Stepping:
@@ -62,14 +63,13 @@ class Stepping:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        # The latest one.
-        self._all_reduce = op.AllReduce(0, 0, (), (), log.shape, 0, announce_shape=False)
+        self._all_reduce: op.AllReduce | None = None  # The latest all-reduce.
         self._all_reduce_start = 0.0
         # The members that had the state in the latest handshake.
         self._up_to_date: frozenset[str] = frozenset()
         # The number of slots of the step in progress that changed owners in the recovery.
         self._recomputed = 0
-        self._switch_to = 0
+        self._switch_to = 0  # The generation of the latest graceful change that was agreed on.
 
     def start(self, plan: RecoveryPlan) -> None:
         """Start to train in a ring that has recovered."""
@@ -77,7 +77,7 @@ class Stepping:
         self._recomputed = plan.orphans
         self._stages.enter(Stage.REDUCING)
 
-    # ---------------------------------------------------------------------------------------------- Training thread
+    # ------------------------------------------------------------------------------ Training thread
 
     def task(self, step: int, *, finished: bool) -> tasks.Task | None:
         """Return the next task of a training thread that is at `step`.
@@ -87,6 +87,7 @@ class Stepping:
         log = self._log
         if self._source.is_copy_due(step):
             return tasks.Copy(step)
+
         result = log.results.get(step)
         if self._needs_digest(step, result):
             return tasks.Verify(step)
@@ -96,24 +97,27 @@ class Stepping:
             return tasks.Leave(self._leaving.exit_reason)
         if step == log.total and finished:
             return tasks.Done()
-        return (
-            self._slot_task()
-            if step == log.step < log.total and not self._weights.requested
-            else None
-        )
+        return self._slot_task(step)
 
     def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
         if not self._divergence.check_weights(step, result):
             return None
         slot = self._audit.next_replay(result.commit)
-        return tasks.Apply(step, result) if slot is None else tasks.Audit(step, slot)
+        if slot is not None:
+            return tasks.Audit(step, slot)
+        return tasks.Apply(step, result)
 
-    def _slot_task(self) -> tasks.Compute | tasks.Audit | None:
+    def _slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
+        is_in_progress = step == self._log.step and step < self._log.total
+        if not is_in_progress or self._weights.requested:
+            return None
+
         if (slot := self._log.free_slot()) is not None:
             self._weights.invalidate()
             return self._log.start_slot(slot)
-        slot = self._audit.next_slot()
-        return None if slot is None else tasks.Audit(self._log.step, slot)
+        if (slot := self._audit.next_slot()) is not None:
+            return tasks.Audit(step, slot)
+        return None
 
     def _needs_digest(self, step: int, result: Result | None) -> bool:
         weights = self._weights
@@ -122,11 +126,13 @@ class Stepping:
             return False
         if result is not None:
             return result.commit.decision.weights != 0
+        if step != log.step:
+            return False
+        if weights.requested:
+            return True
         # The digest follows the last slot, so that it also detects a change of the weights between
         # two slots.
-        return step == log.step and (
-            weights.requested or (log.free_slot() is None and self._audit.next_slot() is None)
-        )
+        return log.free_slot() is None and self._audit.next_slot() is None
 
     def on_step_started(self, event: ev.StepStarted) -> None:
         """Record the training thread's step."""
@@ -136,17 +142,22 @@ class Stepping:
             log.release_applied_results()
         # Usually the all-reduce now waits for this worker's slots. Waking its thread would only
         # take the CPU from them.
-        is_reducing = self._stages.current is Stage.REDUCING
-        if not (is_reducing and event.step == log.step and log.own_slots() and not log.computed):
+        if not self._is_waiting_for_first_slot(event.step):
             self._output.wake()
+
+    def _is_waiting_for_first_slot(self, step: int) -> bool:
+        if self._stages.current is not Stage.REDUCING or step != self._log.step:
+            return False
+        return bool(self._log.own_slots()) and not self._log.computed
 
     def on_slots_computed(self, event: ev.SlotsComputed) -> None:
         """Pass a sum of slots to the all-reduce."""
         is_stored = self._log.add_slots(event, valid=not self._joining.syncing)
-        if is_stored and (event.urgent or not self._weights.enabled):
+        digest_follows = self._weights.enabled and not event.urgent
+        if is_stored and not digest_follows:
             self._output.wake()
 
-    # --------------------------------------------------------------------------------------------------- All-reduce
+    # ----------------------------------------------------------------------------------- All-reduce
 
     def reducing(self) -> op.AllReduce | None:
         """Start the all-reduce of the step in progress, unless the run is complete."""
@@ -156,44 +167,57 @@ class Stepping:
             self._stages.enter(Stage.FINISHING)
             membership.activate_pending_world()
             return None
-        first = self._reporter.awaits_first_commit
+
         self._all_reduce = op.AllReduce(
-            log.step,
-            membership.generation,
-            membership.ring,
-            log.owners,
-            log.shape,
-            log.chain,
-            announce_shape=first,
+            step=log.step,
+            generation=membership.generation,
+            ring=membership.ring,
+            owners=log.owners,
+            shape=log.shape,
+            chain=log.chain,
+            announce_shape=self._reporter.awaits_first_commit,
         )
         self._all_reduce_start = self._output.now
         return self._all_reduce
 
     def computed_slots(self) -> list[SlotSum] | None:
-        """Return the gradient sums of this worker's micro-batches in order, or None until all are computed."""
+        """Return the sums of this worker's slots in order, or None until all are computed."""
         slots = self._log.own_slots()
         computed = self._log.computed
-        if slots and not (
-            self._joining.training_at_step and all(slot in computed for slot in slots)
-        ):
+        if not slots:
+            return []
+        if not self._joining.training_at_step:
+            return None
+        if any(slot not in computed for slot in slots):
             return None
         return list(dict.fromkeys(computed[slot] for slot in slots))
 
     def requests_ready(self) -> bool:
-        """Return whether the training thread has computed all digests for this step's control message."""
-        has_digest = not self._log.own_slots() or self._joining.weights_digest() is not None
-        return has_digest and self._audit.next_slot() is None
+        """Return whether the training thread has computed all digests for the control message."""
+        if self._log.own_slots() and self._joining.weights_digest() is None:
+            return False
+        return self._audit.next_slot() is None
 
     def requests(self, observed: ev.Observations) -> StepRequests:
-        """Return this worker's contribution to the control message of the all-reduce in progress."""
+        """Return this worker's contribution to the control message of the current all-reduce."""
         log = self._log
         leaving = self._leaving
         now = self._output.now
-        has_slots = bool(log.own_slots())
-        weights = (self._joining.weights_digest() or 0) if has_slots else 0
-        # The step lacks nothing if a worker without slots has left.
-        left_loop = leaving.left_loop and has_slots
+        weights_digest, optimizer_digest = self._digests()
+        is_source = self._source.is_needed(observed, now, log.step)
         pending_world = self._membership.pending_world
+        switch = 0 if pending_world is None else pending_world.generation
+
+        left_loop: frozenset[str] = frozenset()
+        left_since = NEVER
+        runs_since = NEVER
+        if not leaving.left_loop:
+            runs_since = leaving.loop_start
+        elif log.own_slots():  # The step lacks nothing if a worker without slots has left.
+            left_loop = frozenset({log.worker})
+            if not leaving.reason:
+                left_since = leaving.loop_start
+
         return StepRequests(
             plan=log.plan,
             leaving=leaving.requests(),
@@ -202,20 +226,26 @@ class Stepping:
             ),
             ledger=observed.ledger_stored,
             chain=log.chain,
-            weights=weights,
-            state=self._weights.state if weights else 0,
+            weights=weights_digest,
+            state=optimizer_digest,
             notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
-            switch=pending_world.generation if pending_world is not None else 0,
-            has_joining_worker=self._source.is_needed(observed, now, log.step)
-            and not self._checkpoints.is_urgent(now),
+            switch=switch,
+            has_joining_worker=is_source and not self._checkpoints.is_urgent(now),
             stopping=leaving.stopping,
             attempts=self._audit.report(),
             reference=self._audit.reference(),
             exact_gradients=self._config.exact_gradients,
-            left_loop=frozenset({log.worker}) if left_loop else frozenset(),
-            left_since=leaving.loop_start if left_loop and not leaving.reason else NEVER,
-            runs_since=NEVER if leaving.left_loop else leaving.loop_start,
+            left_loop=left_loop,
+            left_since=left_since,
+            runs_since=runs_since,
         )
+
+    def _digests(self) -> tuple[int, int]:
+        """Return the digests of the weights and of the optimizer state. A 0 is not compared."""
+        weights_digest = self._joining.weights_digest()
+        if weights_digest and self._log.own_slots():
+            return weights_digest, self._weights.state
+        return 0, 0
 
     def decide(self, requests: StepRequests) -> StepDecision:
         """Turn the merged requests of all workers into this step's decision.
@@ -223,6 +253,7 @@ class Stepping:
         The last active worker calls this.
         """
         current = self._all_reduce
+        assert current is not None
         return recovery_plan.decide_step(
             requests,
             current.owners,
@@ -236,9 +267,11 @@ class Stepping:
 
     def on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
         """Commit the step, or prepare its repetition."""
+        operation = self._all_reduce
+        assert operation is not None
         decision = event.decision
-        step = self._all_reduce.step
-        owners = self._all_reduce.owners
+        step = operation.step
+        owners = operation.owners
         if not decision.audit.commits:
             self._divergence.handle_failed_audit(step, decision.audit)
             return
@@ -251,12 +284,18 @@ class Stepping:
             self._log.assign(step, decision.owners)
             self._leaving.continue_without(decision.left_loop)
             return
+
         self._divergence.handle_passed_audit(step, decision.audit)
-        recomputed = self._recomputed
+        committed = Committed(
+            step=step,
+            generation=self._membership.generation,
+            owners=owners,
+            decision=decision,
+            chain=event.chain,
+            computed_again=self._recomputed,
+            dead=len(self._membership.bypassed),
+        )
         self._recomputed = 0
-        generation = self._membership.generation
-        bypassed = len(self._membership.bypassed)
-        committed = Committed(step, generation, owners, decision, event.chain, recomputed, bypassed)
         result = Result(
             event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
         )
@@ -273,8 +312,10 @@ class Stepping:
         commit = result.commit
         decision = result.commit.decision
         self._checkpoints.follow(self._output.now, commit)
-        if sum(note.ended and note.last for _, note in decision.lanes) == self._config.slots:
+        exhausted = [slot for slot, note in decision.lanes if note.ended and note.last]
+        if len(exhausted) == self._config.slots:
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
+
         self._weights.compare(commit.step, decision.weights)
         self._log.append(result)
         self._audit.follow(commit)
@@ -285,11 +326,11 @@ class Stepping:
         self._leaving.follow(commit)
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
-        """End the run with the state before `step`, because workers have left the loop or were asked to leave."""
+        """End the run before `step`, because workers have left the loop or have to leave."""
         self._log.end_before(step, ended_by, interrupted=interrupted)
         self._weights.invalidate()  # The final digest also covers the optimizer state.
 
-    # ----------------------------------------------------------------------------------- Graceful membership change
+    # ------------------------------------------------------------------- Graceful membership change
 
     def draining(self) -> op.DrainLinks:
         """Send the rest of the last step before the ring ends."""

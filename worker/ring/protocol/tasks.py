@@ -45,10 +45,12 @@ class Result:
 
     @property
     def sending(self) -> bool:
-        """Whether the result's buffer may still be in use for sending to a ring neighbor or a joining worker."""
-        return self.holds > 0 or (
-            self.link is not None and not self.link.closed and self.link.done < self.ticket
-        )
+        """Whether the buffer may still be being sent to a ring neighbor or a joining worker."""
+        if self.holds > 0:
+            return True
+        if self.link is None or self.link.closed:
+            return False
+        return self.link.done < self.ticket
 
 
 @dataclasses.dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
@@ -76,13 +78,13 @@ class CopyRequest:
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Instructs the training thread to start training at `step` and to reply with `StepStarted`."""
+    """Start training at `step` and to reply with `StepStarted`."""
 
     step: int
 
 
 class Compute(msgspec.Struct, frozen=True):
-    """Instructs the training thread to compute a micro-batch.
+    """Compute a micro-batch.
 
     `orphan` means that its owner has failed.
     """
@@ -93,7 +95,7 @@ class Compute(msgspec.Struct, frozen=True):
 
 
 class Audit(msgspec.Struct, frozen=True):
-    """Instructs the training thread to compute a micro-batch redundantly.
+    """Compute a micro-batch redundantly.
 
     The gradient is only compared.
     """
@@ -103,43 +105,43 @@ class Audit(msgspec.Struct, frozen=True):
 
 
 class Verify(msgspec.Struct, frozen=True):
-    """Instructs the training thread to compute the digest of its weights and to reply with `DigestComputed`."""
+    """Compute the digest of its weights and to reply with `DigestComputed`."""
 
     step: int
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Instructs the training thread to apply the all-reduce result of a committed step."""
+    """Apply the all-reduce result of a committed step."""
 
     step: int
     result: Result
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """Instructs the training thread to copy its training state for the workers that are syncing from it."""
+    """Copy its training state for the workers that are syncing from it."""
 
     step: int
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Instructs the training thread to load the training state that was received from another worker."""
+    """Load the training state that was received from another worker."""
 
     state: StateCopy
 
 
 class Restore(msgspec.Struct, frozen=True):
-    """Instructs the training thread to restore a saved or initial state, because no worker has the current one."""
+    """Restore a saved or initial state, because no worker has the current one."""
 
 
 class Rejoin(msgspec.Struct, frozen=True):
-    """Instructs the training thread to register this worker with the job again after an eviction."""
+    """Register this worker with the job again after an eviction."""
 
     last_step: int  # The latest step whose result this worker has, or -1.
     has_state: bool  # The worker may be able to catch up from its own state.
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """Instructs the training thread to exit its loop, because this worker was drained or the run was stopped."""
+    """Exit its loop, because this worker was drained or the run was stopped."""
 
     reason: str
 

@@ -1,1 +1,1 @@
-"""Runs the ring protocol: ``driver`` wraps its state machine in a lock, and ``ring_thread`` performs its I/O."""
+"""Runs the ring protocol: ``driver`` wraps it in a lock, and ``ring_thread`` performs its I/O."""

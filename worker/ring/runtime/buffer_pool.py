@@ -16,7 +16,7 @@ _RESERVE = 2
 
 
 class BufferPool:
-    """A pool of reusable gradient buffers, all of which have the size of the most recently requested layout.
+    """A pool of reusable gradient buffers with the size of the most recently requested layout.
 
     Args:
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
@@ -31,12 +31,14 @@ class BufferPool:
         self._free: list[Buffer] = []
 
     def take(self, shape: Shape | None = None) -> Buffer:
-        """Return an uninitialized gradient buffer with the given layout, or with the last requested layout."""
+        """Return an uninitialized buffer with the given layout, or else the last requested one."""
         with self._lock:
             if shape is not None and shape is not self._shape:
                 self._shape = shape
                 self._free = [buffer for buffer in self._free if buffer.nbytes == shape.nbytes]
-            return self._free.pop() if self._free else self._allocate()
+            if self._free:
+                return self._free.pop()
+            return self._allocate()
 
     def give(self, *buffers: Buffer) -> None:
         """Return buffers to the pool."""
@@ -44,7 +46,7 @@ class BufferPool:
             self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
 
     def preallocate(self) -> None:
-        """Allocate and touch spare buffers in advance, so that the training thread incurs no page faults."""
+        """Allocate and touch free buffers, so that the training thread incurs no page faults."""
         for _ in range(_RESERVE):
             with self._lock:
                 if len(self._free) >= _RESERVE:
@@ -54,7 +56,7 @@ class BufferPool:
             self.give(buffer)
 
     def release(self, result: Result) -> None:
-        """Return the buffer of an all-reduce result to the pool, or defer that if it is still being sent."""
+        """Return a result's buffer to the pool, or defer that if it is still being sent."""
         with self._lock:
             if result.downloaded or not result.holds:
                 result.on_device = None
@@ -64,7 +66,7 @@ class BufferPool:
                 self.give(result.buffer)
 
     def sent(self, result: Result) -> None:
-        """Recycle a result buffer after it was sent to a joining worker, if the pool has few free buffers."""
+        """Recycle a buffer that was sent to a joining worker, if the pool has few free buffers."""
         with self._lock:
             if result.released and not result.sending:
                 result.released = False
@@ -72,16 +74,15 @@ class BufferPool:
                     self.give(result.buffer)
 
     def _allocate(self) -> Buffer:
-        return (
-            self._shape.empty()
-            if self._shared is None
-            else self._shared.allocate(self._shape.nbytes)
-        )
+        if self._shared is None:
+            return self._shape.empty()
+        return self._shared.allocate(self._shape.nbytes)
 
 
 def host_buffer(result: Result) -> Buffer:
-    """Return the complete flat buffer of a result, after copying its gradients from the device if necessary."""
-    if (gradients := result.on_device) is not None and not result.downloaded:
+    """Return a result's flat buffer, after copying its gradients from the device if necessary."""
+    gradients = result.on_device  # Another thread may clear the attribute.
+    if gradients is not None and not result.downloaded:
         torch.from_numpy(result.buffer[: len(gradients)]).copy_(gradients)
         result.downloaded = True
     return result.buffer

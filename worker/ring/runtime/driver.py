@@ -1,8 +1,8 @@
 """Runs the ring protocol for several threads. This is the training thread's interface to the ring.
 
-    task = driver.next_task()                               # Blocks. See `tasks`.
-    driver.send(events.SlotsComputed(step, slot_sum))       # See `events`.
-    driver.state.step                                       # Read-only. Hold `driver.lock` to read several values.
+    task = driver.next_task()                          # Blocks. See `tasks`.
+    driver.send(events.SlotsComputed(step, slot_sum))  # See `events`.
+    driver.state.step                                  # Hold `driver.lock` to read several values.
 
 The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's
 effects.
@@ -34,11 +34,11 @@ from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.collective.step_agreement import SaveActivity
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import Status
 from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
-from reknit.worker.ring.protocol.verification import DataQueries
 
 from .buffer_pool import BufferPool
 from .event_sink import EventSink
@@ -55,20 +55,20 @@ class Network:
     """
 
     def abort_links(self, before: int | None) -> None:
-        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
+        """Abort the ring links of the generations earlier than `before`, or all if it is None."""
 
     def restart_catch_up(self) -> None:
-        """Make a worker that is catching up with the run start over with a new copy of the training state."""
+        """Make this joining worker restart its catch-up with a new copy of the training state."""
 
     def stream_result(self, result: Result) -> None:
-        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
+        """Queue a committed result for the joining workers that catch up from this worker."""
 
     def can_lend(self, operation: op.AllReduce) -> bool:  # noqa: ARG002
         """Return whether the training thread may run an all-reduce."""
         return False
 
     def all_reduce(self, operation: op.AllReduce) -> ev.Event:
-        """Run an all-reduce on the calling thread, and return the reply, which may report a failure."""
+        """Run an all-reduce on the calling thread, and return its result or its failure."""
         raise NotImplementedError
 
 
@@ -105,8 +105,9 @@ class RingDriver:
         rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
         shared: SharedBuffers | None = None,
     ) -> None:
-        data = data or DataQueries(schedule.used)
-        # Both threads ask for the same step many times.
+        if data is None:
+            data = DataQueries(schedule.used)
+        # Both threads query the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
         config = _config(
             context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels
@@ -117,6 +118,7 @@ class RingDriver:
         self.sink = sink
         # The run configuration that this worker has registered with.
         self.terms: Terms | None = None
+
         mutex = threading.RLock()
         self.lock = threading.Condition(mutex)  # It also guards the pool and the partial slot.
         # Only the ring thread waits for it, while it has lent its work.
@@ -125,8 +127,9 @@ class RingDriver:
         self._lent: op.AllReduce | None = None
         # The ID of the training thread while it runs an all-reduce.
         self._borrower: int | None = None
-        # The protocol has issued it, and the ring thread must run it.
+        # An operation that the protocol has issued, and that the ring thread must run.
         self._next_operation: op.Operation | None = None
+
         self.protocol = RingProtocol(
             config,
             data,
@@ -137,7 +140,7 @@ class RingDriver:
         )
         self.state = Status(self.protocol)
         self.network = Network()
-        # It must not block.
+        # Returns what this worker is doing for the checkpoints in progress. It must not block.
         self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
@@ -178,17 +181,20 @@ class RingDriver:
                     return task
                 if self.state.error is not None:
                     raise self.state.error
-                stepping, operation = self.protocol.stepping, self._lent
-                if (
-                    operation is None
-                    or stepping.computed_slots() is None
-                    or not stepping.requests_ready()
-                ):
+
+                operation = self._lent
+                if operation is None or not self._is_ready_to_reduce():
                     self._return_lent_operation()
                     self.lock.wait()
                     continue
-                self._lent, self._borrower = None, threading.get_ident()
+                self._borrower = threading.get_ident()
+                self._lent = None
             self._run_lent_operation(operation)
+
+    def _is_ready_to_reduce(self) -> bool:
+        """Return whether the all-reduce needs no further work from the training thread."""
+        stepping = self.protocol.stepping
+        return stepping.computed_slots() is not None and stepping.requests_ready()
 
     def next_operation(self) -> op.Operation:
         """Wait for the next network operation that the ring thread must perform, and return it."""
@@ -207,15 +213,14 @@ class RingDriver:
         """Get the protocol's next operation, if there is one, and assign it to a thread."""
         operation = self.protocol.next_operation(time.monotonic())
         self._perform_effects()
-        if (
-            isinstance(operation, op.AllReduce)
-            and not self.state.interrupted
-            and self.network.can_lend(operation)
-        ):
+        if isinstance(operation, op.AllReduce) and self._can_lend(operation):
             self._lent = operation
             self.lock.notify_all()
         else:
             self._next_operation = operation
+
+    def _can_lend(self, operation: op.AllReduce) -> bool:
+        return not self.state.interrupted and self.network.can_lend(operation)
 
     def _run_lent_operation(self, operation: op.AllReduce) -> None:
         # A signal handler, such as that of a DataLoader whose worker has died, can raise an
@@ -253,29 +258,29 @@ class RingDriver:
         self.send(ev.PhaseEntered(phase))
 
     def is_audited(self, step: int, slot: int) -> bool:
-        """Return whether a micro-batch is computed redundantly in this step, so its digests must be reported."""
+        """Return whether a micro-batch is compared, so that its digests must be reported."""
         with self.lock:
             return self.protocol.audit.covers(step, slot)
 
     def has_free_slot(self) -> bool:
-        """Return whether this worker has a micro-batch in the current step that it has not started."""
+        """Return whether this worker has an unstarted micro-batch in the current step."""
         with self.lock:
             return self.protocol.log.free_slot() is not None
 
     def offer_state(self, copy: StateCopy) -> bool:
-        """Pass training state that a peer has sent to the ring protocol, and return whether it was accepted."""
+        """Pass a peer's training state to the protocol, and return whether it was accepted."""
         with self.lock:
             self.send(ev.StateReceived(copy))
             return self.protocol.joining.pending_load is copy
 
     def publish_refusal(self, reason: str) -> None:
-        """Publish a `WorkerRefused` event with the reason why this worker cannot take part in the job."""
+        """Publish the reason why this worker cannot take part in the job."""
         self.sink.post(
             WorkerRefused(worker=self.worker, incarnation=self.state.incarnation, reason=reason)
         )
 
     def refuse(self, reason: str) -> None:
-        """Notify the job that this worker cannot take part, and make the training thread raise `RefusedByJob`."""
+        """Publish a refusal, and make the training thread raise `RefusedByJob`."""
         self.publish_refusal(reason)
         self.send(ev.Failed(RefusedByJob(reason)))
 
@@ -306,7 +311,7 @@ class RingDriver:
         )
 
     def wait(self, timeout: float | None = None) -> None:
-        """Block until the ring protocol's state changes, `notify` is called, or the timeout expires."""
+        """Block until the protocol's state changes, `notify` is called, or the timeout expires."""
         with self.lock:
             self.lock.wait(timeout)
 
@@ -357,7 +362,11 @@ class RingDriver:
 def _config(
     context: WorkerContext, slots: int, block_size: int, *, deterministic_kernels: bool
 ) -> Config:
-    schedule = CheckpointSchedule(context.checkpoint_every_steps, context.checkpoint_every_seconds)
+    schedule = None
+    if context.checkpoint_dir:
+        schedule = CheckpointSchedule(
+            context.checkpoint_every_steps, context.checkpoint_every_seconds
+        )
     return Config(
         run=context.run,
         worker=context.worker,
@@ -368,6 +377,6 @@ def _config(
         verify_weights=context.verify_weights,
         exact_gradients=deterministic_kernels and context.numerics == "strict",
         alone=context.alone,
-        checkpoints=schedule if context.checkpoint_dir else None,
+        checkpoints=schedule,
         grace=context.grace,
     )

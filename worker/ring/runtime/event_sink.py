@@ -23,6 +23,12 @@ from reknit.events import (
 
 from .step_timeline import StepTrace
 
+_PUBLISH_TIMEOUT = 30.0  # Seconds after which the publication of a ledger record is retried.
+_CLOSE_TIMEOUT = 2.0
+_REGISTRATION_EVENTS = (WorkerRegistered, WorkerCaughtUp, WorkerLeaving, WorkerFinished)
+
+_PendingRecord = tuple[StepsCommitted, Callable[[], None]]
+
 
 class EventSink:
     """Base class for publishing a worker's events.
@@ -48,7 +54,7 @@ class EventSink:
         """
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
-        """Publish a record of committed steps, and call `stored` (on any thread) once the broker has stored it."""
+        """Publish a ledger record, and call `stored` on any thread once it is stored."""
         stored()
 
     def span(
@@ -67,11 +73,8 @@ class EventSink:
         """Record the trace spans of a training step that was sampled for tracing."""
 
 
-_DEADLINE = 30.0
-
-
 class BusEventSink(EventSink):
-    """Publishes a worker's events and sample ledger records to the broker, and records its trace spans.
+    """Publishes a worker's events and ledger records to the broker, and records its spans.
 
     Args:
         join_start: The time at which the script asked to join, in nanoseconds since the epoch.
@@ -89,9 +92,7 @@ class BusEventSink(EventSink):
         # The events that describe the current incarnation.
         self._registration: dict[type[Event], Event] = {}
         self._registration_lock = threading.Lock()
-        self._records: queue.SimpleQueue[tuple[StepsCommitted, Callable[[], None]] | None] = (
-            queue.SimpleQueue()
-        )
+        self._records: queue.SimpleQueue[_PendingRecord | None] = queue.SimpleQueue()
         self._closed = False
         self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
         self._thread.start()
@@ -102,14 +103,13 @@ class BusEventSink(EventSink):
         return not self._bus.connected
 
     def post(self, event: Event, *, trace: str = "") -> None:
-        """Queue an event for publishing, and add it to the trace of the worker's join or of a checkpoint."""
+        """Queue an event, and add it to the trace of the worker's join or of a checkpoint."""
         with self._registration_lock:
             if isinstance(event, WorkerRegistered):
                 self._registration.clear()
-            if isinstance(
-                event, WorkerRegistered | WorkerCaughtUp | WorkerLeaving | WorkerFinished
-            ):
+            if isinstance(event, _REGISTRATION_EVENTS):
                 self._registration[type(event)] = event
+
         match event:
             case WorkerRegistered():
                 trace = self._start_join_trace()
@@ -158,7 +158,7 @@ class BusEventSink(EventSink):
         return self._join_trace
 
     def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
-        """Publish a record of committed steps, and call `stored` on a background thread once it is stored."""
+        """Publish a ledger record, and call `stored` on a background thread once it is stored."""
         self._records.put((record, stored))
 
     def span(
@@ -176,17 +176,19 @@ class BusEventSink(EventSink):
         The span of this worker's first commit also ends the trace of its join.
         """
         traces = [trace]
-        offset = time.time() - time.monotonic()
         if name == "ring.first_commit":
             if not telemetry.same(self._join_trace, trace):
                 traces.append(self._join_trace)
             self._join_trace = ""
+
+        offset = time.time() - time.monotonic()
+        start_ns = int((started + offset) * 1e9)
+        end_ns = int((ended + offset) * 1e9)
         for parent in traces:
-            begin, end = (int((seconds + offset) * 1e9) for seconds in (started, ended))
-            telemetry.add(parent, name, begin, end, error=error, attributes=attributes)
+            telemetry.add(parent, name, start_ns, end_ns, error=error, attributes=attributes)
 
     def step(self, step_trace: StepTrace) -> None:
-        """Record the spans of a traced training step, under a trace ID that all workers derive independently."""
+        """Record the spans of a step, under a trace ID that all workers derive independently."""
         attributes: dict[str, str | int | float | bool] = {
             "step": step_trace.step,
             "generation": step_trace.generation,
@@ -195,11 +197,12 @@ class BusEventSink(EventSink):
         root = telemetry.Root("step", at=step_trace.started, attributes=attributes, named=name)
         if step_trace.opens:
             root.end()
+
         for phase in step_trace.phases:
-            slot: dict[str, str | int | float | bool] = (
-                {"slot": phase.slot} if phase.slot >= 0 else {}
-            )
-            telemetry.add(root.trace, phase.name, phase.started, phase.ended, attributes=slot)
+            attributes = {}
+            if phase.slot is not None:
+                attributes["slot"] = phase.slot
+            telemetry.add(root.trace, phase.name, phase.started, phase.ended, attributes=attributes)
 
     def close(self) -> None:
         """Stop the thread that publishes sample ledger records.
@@ -208,15 +211,16 @@ class BusEventSink(EventSink):
         """
         self._closed = True
         self._records.put(None)
-        self._thread.join(2.0)
+        self._thread.join(_CLOSE_TIMEOUT)
 
     def _store(self) -> None:
         while (item := self._records.get()) is not None:
             record, stored = item
-            name = f"ledger/{record.run}/{record.first}-{record.last}/{record.generation}/{self._worker}"
+            steps = f"{record.first}-{record.last}"
+            message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
             while not self._closed:
                 try:
-                    self._bus.publish(self._job, record, id=name, deadline=_DEADLINE)
+                    self._bus.publish(self._job, record, id=message_id, deadline=_PUBLISH_TIMEOUT)
                 except ControlPlaneUnreachable:
                     continue
                 stored()

@@ -16,12 +16,13 @@ from reknit.worker.process.metrics import recorder
 
 from .driver import RingDriver
 
-_WINDOW = 5.0
-_SLOTS = 32
+_WINDOW = 5.0  # The seconds over which the throughput is averaged.
+_MAX_STEPS = 2048  # The greatest number of steps in that average.
+_MAX_SLOTS = 32  # The number of micro-batches over which the compute time is averaged.
 
 
 class HeartbeatMeter:
-    """Measures step and micro-batch times on the training thread, and builds this worker's heartbeats.
+    """Measures step and micro-batch times, and builds this worker's heartbeats.
 
     Args:
         store_error: Returns the error that delays the restore of a checkpoint, or an empty string.
@@ -33,8 +34,9 @@ class HeartbeatMeter:
         self._driver = driver
         self._schedule = schedule
         self._store_error = store_error
-        self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=2048)
-        self._slots: collections.deque[float] = collections.deque(maxlen=_SLOTS)
+        # The time of each recent step, and the total number of samples after it.
+        self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MAX_STEPS)
+        self._slots: collections.deque[float] = collections.deque(maxlen=_MAX_SLOTS)
         self._computed = 0
         self._samples = 0
         self._loss: float | None = None
@@ -65,15 +67,13 @@ class HeartbeatMeter:
         driver = self._driver
         schedule = self._schedule
         now = time.monotonic()
-        steps = list(self._steps)
-        recent = steps[bisect.bisect_left(steps, (now - _WINDOW, 0)) :]
-        span = recent[-1][0] - recent[0][0] if len(recent) > 1 else 0.0
-        slots = list(self._slots)
-        step = (
-            driver.state.training_step
-            if driver.state.training_step is not None
-            else driver.state.step
-        )
+        rate, step_seconds = self._throughput(now)
+        step = driver.state.training_step
+        if step is None:
+            step = driver.state.step
+        own_ranges = [owner for owner in driver.state.owners if owner.worker == driver.worker]
+        loss = self._loss if self._finite else None
+
         return WorkerHeartbeat(
             worker=driver.worker,
             incarnation=driver.state.incarnation,
@@ -83,11 +83,11 @@ class HeartbeatMeter:
             phase=driver.state.phase,
             in_phase=now - driver.state.phase_since,
             samples=self._samples,
-            rate=(recent[-1][1] - recent[0][1]) / span if span else 0.0,
-            step_seconds=span / (len(recent) - 1) if span else 0.0,
-            compute_seconds=sum(slots) / len(slots) if slots else 0.0,
-            slots=sum(r.end - r.first for r in driver.state.owners if r.worker == driver.worker),
-            loss=self._loss if self._finite else None,
+            rate=rate,
+            step_seconds=step_seconds,
+            compute_seconds=self._mean_slot_seconds(),
+            slots=sum(owned.end - owned.first for owned in own_ranges),
+            loss=loss,
             loss_finite=self._finite,
             epoch=schedule.epoch_of(min(step, schedule.steps - 1)),
             steps_in_all=driver.state.total,
@@ -96,3 +96,24 @@ class HeartbeatMeter:
             cpu_seconds=time.process_time(),
             store_error=self._store_error(),
         )
+
+    def _throughput(self, now: float) -> tuple[float, float]:
+        """Return the recent samples per second and seconds per step, or zeros if unknown."""
+        steps = list(self._steps)  # The training thread appends concurrently.
+        oldest = bisect.bisect_left(steps, (now - _WINDOW, 0))
+        recent = steps[oldest:]
+        if not recent:
+            return 0.0, 0.0
+
+        start_time, start_samples = recent[0]
+        end_time, end_samples = recent[-1]
+        seconds = end_time - start_time
+        if seconds == 0:
+            return 0.0, 0.0
+        return (end_samples - start_samples) / seconds, seconds / (len(recent) - 1)
+
+    def _mean_slot_seconds(self) -> float:
+        durations = list(self._slots)
+        if not durations:
+            return 0.0
+        return sum(durations) / len(durations)

@@ -1,4 +1,4 @@
-"""Queues sample ledger records, which list the samples used in each step, until the event log stores them.
+"""Queues ledger records, which list the samples of each step, until the event log stores them.
 
 Every worker keeps the unacknowledged records, but only the worker that computes the first
 micro-batch publishes them. If that worker fails, its successor publishes them again, so delivery is
@@ -40,7 +40,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class LedgerQueue:
-    """A thread-safe queue of the records of committed steps that the event log has not acknowledged yet.
+    """A thread-safe queue of the ledger records that the event log has not acknowledged yet.
 
     Args:
         on_stored: Called on any thread after the broker has stored some records.
@@ -49,7 +49,7 @@ class LedgerQueue:
     def __init__(
         self, run: str, slots: int, sink: EventSink, *, on_stored: Callable[[], None] = lambda: None
     ) -> None:
-        self.stored = -1
+        self.stored = -1  # The latest step whose record the event log has stored.
         self._run = run
         self._slots = slots
         self._sink = sink
@@ -57,12 +57,11 @@ class LedgerQueue:
         self._records: list[Record] = []
         # The key is the step whose record includes the order.
         self._orders: dict[int, OrderDrawn] = {}
-        self._sent = -1
+        self._sent = -1  # The latest step whose record was published.
         # Whether any record did not cover each slot exactly once, even if it is stored by now.
         self._invalid = False
         self._last_flush = time.monotonic()
-        self._previous: tuple[int, int, float] | None = None
-        """The step, the generation and the time of the previous commit."""
+        self._previous: Record | None = None
         self._lock = threading.Lock()
 
     def add(self, record: Record, *, publish: bool) -> None:
@@ -71,25 +70,28 @@ class LedgerQueue:
         With `publish`, also publish the queue if a flush is due.
         """
         now = time.monotonic()
-        of = record.commit
-        previous = self._previous
-        self._previous = (of.step, of.generation, now)
-        seconds = (
-            now - previous[2]
-            if previous is not None and previous[:2] == (of.step - 1, of.generation)
-            else 0.0
-        )
-        record = Record(of, record.loss, seconds or record.seconds, now)
+        record = Record(record.commit, record.loss, self._step_seconds(record, now), at=now)
+        self._previous = record
         with self._lock:
             self._records.append(record)
-            self._invalid = self._invalid or bool(coverage_fault(of.owners, self._slots))
-        if publish and (
-            now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS
-        ):
+            if coverage_fault(record.commit.owners, self._slots):
+                self._invalid = True
+
+        is_due = now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS
+        if publish and is_due:
             self.flush()
 
+    def _step_seconds(self, record: Record, now: float) -> float:
+        """Return the duration of a step, which is measured if this worker saw the step start."""
+        previous = self._previous
+        if previous is None or previous.at is None:
+            return record.seconds
+        if not _are_consecutive(previous.commit, record.commit):
+            return record.seconds
+        return now - previous.at
+
     def add_order(self, step: int, order: OrderDrawn) -> None:
-        """Attach the sample order of an epoch to the record of this worker's first step in that epoch."""
+        """Attach an epoch's sample order to the record of this worker's first step in it."""
         with self._lock:
             self._orders[step] = order
 
@@ -98,41 +100,50 @@ class LedgerQueue:
         with self._lock:
             if stored > self.stored:
                 self.stored = stored
-                self._records = [r for r in self._records if r.commit.step > stored]
+                self._records = [record for record in self._records if record.commit.step > stored]
                 self._orders = {
                     step: order for step, order in self._orders.items() if step > stored
                 }
 
     def rewind(self, step: int) -> None:
-        """Discard the records of `step` and of later steps, because the run resumes from an earlier state."""
+        """Discard the records from `step` on, because the run resumes from an earlier state."""
         with self._lock:
-            self._records = [r for r in self._records if r.commit.step < step]
+            self._records = [record for record in self._records if record.commit.step < step]
             self._sent = min(self._sent, step - 1)
             self.stored = min(self.stored, step - 1)
 
     def resend(self) -> None:
-        """Mark all queued step records as unpublished, because the worker that published them may have failed."""
+        """Mark all queued records as unpublished, because their publisher may have failed."""
         with self._lock:
             self._sent = self.stored
 
     def export(self) -> bytes:
-        """Serialize the queued step records, so that they can be sent with a copy of the training state."""
+        """Serialize the queued records, so that they can accompany a copy of the state."""
         with self._lock:
-            records = [[msgpack_codec.encode(r.commit), r.loss] for r in self._records]
+            records = [
+                [msgpack_codec.encode(record.commit), record.loss] for record in self._records
+            ]
             orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
             return msgpack_codec.pack([self.stored, records, *orders])
 
     def merge(self, exported: bytes) -> None:
         """Add step records that another worker serialized with `export` to this queue."""
         stored, records, *orders = msgpack_codec.unpack(exported)
-        taken = [Record(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records]
+        received = [
+            Record(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records
+        ]
         with self._lock:
             self._orders |= {
                 step: msgpack_codec.decode(order, OrderDrawn) for step, order in orders
             }
-            newer = [r for r in self._records if not taken or r.commit.step > taken[-1].commit.step]
+            newer = self._records
+            if received:
+                last_step = received[-1].commit.step
+                newer = [record for record in newer if record.commit.step > last_step]
             self.stored = max(self.stored, int(stored))
-            self._records = [r for r in (*taken, *newer) if r.commit.step > self.stored]
+            self._records = [
+                record for record in (*received, *newer) if record.commit.step > self.stored
+            ]
 
     def flush(self) -> None:
         """Publish all unpublished step records.
@@ -140,14 +151,15 @@ class LedgerQueue:
         Consecutive steps with the same assignment share one event.
         """
         with self._lock:
-            due = [r for r in self._records if r.commit.step > self._sent]
+            due = [record for record in self._records if record.commit.step > self._sent]
             if due:
                 self._sent = due[-1].commit.step
             self._last_flush = time.monotonic()
             orders = dict(self._orders)
+
         batch: list[Record] = []
         for record in due:
-            if batch and not _can_merge(batch[-1], record):
+            if batch and not _can_merge(batch[-1].commit, record.commit):
                 self._publish(batch, orders)
                 batch = []
             batch.append(record)
@@ -161,18 +173,24 @@ class LedgerQueue:
             return not self._records
 
     def covers(self, first: int, end: int) -> bool:
-        """Return whether each step in `[first, end)` is stored in the event log or has a valid record in this queue."""
+        """Return whether each step in `[first, end)` is stored or has a valid queued record."""
         with self._lock:
+            if self._invalid:
+                return False
             valid = {
-                r.commit.step
-                for r in self._records
-                if not coverage_fault(r.commit.owners, self._slots)
+                record.commit.step
+                for record in self._records
+                if not coverage_fault(record.commit.owners, self._slots)
             }
-            return not self._invalid and valid.issuperset(range(max(first, self.stored + 1), end))
+            unstored = range(max(first, self.stored + 1), end)
+            return valid.issuperset(unstored)
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
         last = batch[-1]
-        times = [r.seconds for r in batch if r.seconds > 0]
+        times = [record.seconds for record in batch if record.seconds > 0]
+        commits = [record.commit for record in batch]
+        age = 0.0 if last.at is None else time.monotonic() - last.at
+        step_metrics = dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS))
         event = StepsCommitted(
             run=self._run,
             first=batch[0].commit.step,
@@ -181,17 +199,16 @@ class LedgerQueue:
             dead=last.commit.dead,
             ranges=last.commit.owners,
             slots=self._slots,
-            chains=tuple(r.commit.chain for r in batch),
+            chains=tuple(commit.chain for commit in commits),
             loss=last.loss,
-            accumulated=tuple(r.commit.step for r in batch if r.commit.decision.accumulates),
-            computed_again=sum(r.commit.computed_again for r in batch),
-            compared=sum(r.commit.decision.audit.checked for r in batch),
+            accumulated=tuple(commit.step for commit in commits if commit.decision.accumulates),
+            computed_again=sum(commit.computed_again for commit in commits),
+            compared=sum(commit.decision.audit.checked for commit in commits),
             times=step_time_histogram.count(times),
             seconds=sum(times),
-            age=0.0 if last.at is None else time.monotonic() - last.at,
-            metrics=recorder.take_new()
-            | dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS)),
-            orders=tuple(orders[r.commit.step] for r in batch if r.commit.step in orders),
+            age=age,
+            metrics=recorder.take_new() | step_metrics,
+            orders=tuple(orders[commit.step] for commit in commits if commit.step in orders),
         )
 
         def stored() -> None:
@@ -201,13 +218,12 @@ class LedgerQueue:
         self._sink.store(event, stored)
 
 
-def _can_merge(a: Record, b: Record) -> bool:
-    x = a.commit
-    y = b.commit
-    return (x.generation, x.dead, x.owners, x.step + 1, 0) == (
-        y.generation,
-        y.dead,
-        y.owners,
-        y.step,
-        y.computed_again,
-    )
+def _are_consecutive(earlier: Committed, later: Committed) -> bool:
+    return later.generation == earlier.generation and later.step == earlier.step + 1
+
+
+def _can_merge(earlier: Committed, later: Committed) -> bool:
+    """Return whether two steps can share one event. A recovery always starts a new event."""
+    if later.computed_again or not _are_consecutive(earlier, later):
+        return False
+    return later.dead == earlier.dead and later.owners == earlier.owners

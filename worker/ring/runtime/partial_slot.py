@@ -1,9 +1,9 @@
-"""Lets the all-reduce start on the first gradient chunks of a micro-batch slot during its backward pass.
+"""Lets the all-reduce start on a micro-batch's first gradient chunks during its backward pass.
 
     training thread:  begin(step, slot_sum), advance(end) repeatedly, send `SlotsComputed`, end()
-    ring thread:      start_all_reduce(generation), then the methods of `all_reduce.GradientChunkSource`
+    ring thread:      start_all_reduce(generation), then the methods of `GradientChunkSource`
 
-Only a worker's last slot can be partial, because a chunk is needed from all of its slots at once. A
+Only a worker's last slot can be partial, because a chunk is the sum over all of its slots. A
 chunk that was handed out can still turn out to be wrong as long as one chunk is held back. The
 training thread then calls `invalidate`, which aborts the links, and the step is reduced again.
 """
@@ -23,7 +23,7 @@ from reknit.worker.ring.protocol.state_machine import RingProtocol
 
 
 class PartialSlot:
-    """Passes this worker's gradients to the all-reduce chunk by chunk, while the backward pass is running.
+    """Passes this worker's gradients to the all-reduce chunk by chunk during the backward pass.
 
     Args:
         lock: The driver's lock.
@@ -37,15 +37,16 @@ class PartialSlot:
         self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
-        self._step = self._slot = -1
+        self._step: int | None = None
+        self._slot: int | None = None
         self._sum: SlotSum | None = None
         self._ready_bytes = 0
         self._generation = 0
-        self._handed_out = False
+        self._handed_out = False  # The all-reduce in progress has used chunks of the partial slot.
         self._eventfd: io.FileIO | None = None
         self._signaled = False
 
-    # --------------------------------------------------------------------------------------------- Training thread
+    # ------------------------------------------------------------------------------ Training thread
 
     def begin(self, step: int, partial: SlotSum) -> bool:
         """Start overlapping a micro-batch with the all-reduce.
@@ -55,21 +56,21 @@ class PartialSlot:
         log = self._protocol.log
         slot = partial.first
         with self._lock:
-            own = log.own_slots()
-            if (
-                step != log.step
-                or slot not in own
-                or any(s not in log.computed for s in own if s != slot)
-            ):
+            if step != log.step or slot not in log.own_slots():
+                return False
+            if not self._is_computed_except(slot):
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
-            self._step, self._slot, self._sum, self._ready_bytes = step, slot, partial, 0
+            self._step = step
+            self._slot = slot
+            self._sum = partial
+            self._ready_bytes = 0
             self._signal()
             return True
 
     def advance(self, end: int) -> None:
-        """Mark the first `end` bytes of the current micro-batch's gradients as ready for the all-reduce."""
+        """Mark the first `end` bytes of the current micro-batch's gradients as ready."""
         with self._lock:
             self._ready_bytes = end
             self._signal()
@@ -77,13 +78,13 @@ class PartialSlot:
     def invalidate(self, reason: str) -> bool:
         """Retract the ready gradient chunks.
 
-        If the all-reduce has used any, abort it and return True.
-
-        In that case the caller must not reuse the buffer, because a link may still read it.
+        If the all-reduce has used any, abort it and return True. In that case the caller must not
+        reuse the buffer, because a link may still read it.
         """
         with self._lock:
-            self._slot = -1
-            handed_out, generation = self._handed_out, self._generation
+            self._slot = None
+            handed_out = self._handed_out
+            generation = self._generation
             if handed_out:
                 self.invalidated = reason
             self._signal()
@@ -92,12 +93,12 @@ class PartialSlot:
         return handed_out
 
     def end(self) -> None:
-        """Stop tracking the current micro-batch, after it was submitted to the ring protocol or abandoned."""
-        if self._slot < 0 and self._sum is None:
+        """Stop tracking the current micro-batch, after it was submitted or abandoned."""
+        if self._slot is None and self._sum is None:
             # Most slots are not partial, and the ring thread does not need to wake up for them.
             return
         with self._lock:
-            self._slot = -1
+            self._slot = None
             self._sum = None
             self._signal()
 
@@ -109,11 +110,13 @@ class PartialSlot:
 
     def _signal(self) -> None:
         self._lock.notify_all()
-        if self._eventfd is not None and not self._eventfd.closed and not self._signaled:
+        if self._eventfd is None or self._eventfd.closed:
+            return
+        if not self._signaled:
             os.eventfd_write(self._eventfd.fileno(), 1)
             self._signaled = True
 
-    # ------------------------------------------------------------------------------------------------- Ring thread
+    # ---------------------------------------------------------------------------------- Ring thread
 
     def start_all_reduce(self, generation: int) -> None:
         """Prepare for a new all-reduce, to which no gradient chunks have been passed yet."""
@@ -124,12 +127,12 @@ class PartialSlot:
 
     @property
     def partial(self) -> bool:
-        """Whether a micro-batch is in progress whose gradient chunks may become ready before it is done."""
+        """Whether a micro-batch is in progress whose chunks may become ready before it is done."""
         with self._lock:
-            return self._slot >= 0 and self._step == self._protocol.log.step
+            return self._slot is not None and self._step == self._protocol.log.step
 
     def ready(self, end: int) -> Sequence[SlotSum] | None:
-        """Return the gradient sums of this worker's micro-batches, or None until `end` bytes are ready."""
+        """Return the sums of this worker's micro-batches, or None until `end` bytes are ready."""
         with self._lock:
             if self._signaled and self._eventfd is not None:
                 with contextlib.suppress(BlockingIOError):
@@ -138,7 +141,7 @@ class PartialSlot:
             return self._ready(end)
 
     def wait(self, end: int) -> None:
-        """Block until `end` bytes of the gradients are ready for the all-reduce, or until `partial` changes."""
+        """Block until `end` bytes of the gradients are ready, or until `partial` changes."""
         with self._lock:
             before = self.partial
             while self._ready(end) is None and self.partial == before:
@@ -158,14 +161,18 @@ class PartialSlot:
             raise LinkBroken("next", self.invalidated)
         if (buffers := protocol.stepping.computed_slots()) is not None:
             return buffers
-        slots = log.own_slots()
-        usable = (
-            self._step == log.step
-            and end <= self._ready_bytes
-            and protocol.joining.training_at_step
-        )
-        if not usable or any(slot not in log.computed and slot != self._slot for slot in slots):
+
+        if self._step != log.step or not protocol.joining.training_at_step:
             return None
+        if end > self._ready_bytes or not self._is_computed_except(self._slot):
+            return None
+
         assert self._sum is not None
         self._handed_out = True
-        return list(dict.fromkeys(log.computed.get(slot, self._sum) for slot in slots))
+        sums = [log.computed.get(slot, self._sum) for slot in log.own_slots()]
+        return list(dict.fromkeys(sums))  # Several slots can share one sum.
+
+    def _is_computed_except(self, partial_slot: int | None) -> bool:
+        """Return whether all of this worker's other slots of the current step are computed."""
+        log = self._protocol.log
+        return all(slot in log.computed for slot in log.own_slots() if slot != partial_slot)

@@ -1,4 +1,4 @@
-"""The thread that performs the ring protocol's network operations, and the servers that peers connect to."""
+"""The thread that performs the protocol's network operations, and the servers for its peers."""
 
 from __future__ import annotations
 
@@ -45,12 +45,13 @@ _OFFLINE_SHARE = 0.1
 saves.
 """
 _MAX_NOTICE_BYTES = 1 << 16
+_LEDGER_POLL_INTERVAL = 0.25
 
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
 
 
 class RingThread(Network):
-    """The thread that performs the ring protocol's network operations and owns the connections to peers.
+    """Performs the ring protocol's network operations, and owns the connections to peers.
 
     Args:
         transport: Performs the all-reduce. By default it uses the ring's own links.
@@ -75,14 +76,17 @@ class RingThread(Network):
         self._transport = transport or TcpTransport()
         self._find_checkpoint = find_checkpoint
         self._script_handles_signals = script_handles_signals
+
         self.catch_up_server = CatchUpServer(driver)
         self.catch_up_client = CatchUpClient(driver)
         self._state_server = StateServer(driver, prepare_copy)
         self._state_fetcher = StateFetcher(driver)
         self._notice_server = SideServer(PURPOSE, self._receive_death_notice)
-        self._file_server = FileServer(context) if context.data_dir and not context.alone else None
+        self._file_server: FileServer | None = None
         self.listener: Listener | None = None
         if not context.alone:
+            if context.data_dir:
+                self._file_server = FileServer(context)
             self.listener = Listener(
                 context.job,
                 context.worker,
@@ -92,6 +96,7 @@ class RingThread(Network):
                 share_memory=context.shared_memory,
                 tls=MutualTls.of(context),
             )
+
         self.links = Neighbors(
             context, listener=self.listener, wait=driver.wait, moved=driver.interrupted
         )
@@ -102,7 +107,7 @@ class RingThread(Network):
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
         driver.network = self
 
-    # ---------------------------------------------------------------------------------- Called from other threads
+    # -------------------------------------------------------------------- Called from other threads
 
     def start(self) -> None:
         """Start the thread that performs the ring protocol's network operations."""
@@ -110,16 +115,13 @@ class RingThread(Network):
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
         """Pass a membership change to the protocol and to the file server."""
-        if (
-            self._file_server is not None
-            and world.run == self._driver.context.run
-            and world.status == "running"
-        ):
+        is_running = world.run == self._driver.context.run and world.status == "running"
+        if is_running and self._file_server is not None:
             self._file_server.serving(world.members)
         self._driver.send(ev.MembershipChanged(world, trace))
 
     def hand_over(self, timeout: float) -> None:
-        """Before this worker exits, wait up to `timeout` seconds to send pending data and sample ledger records."""
+        """Wait up to `timeout` seconds to send pending data and ledger records before an exit."""
         deadline = time.monotonic() + timeout
         ledger = self._driver.ledger
         if (following := self.links.following) is not None:
@@ -146,7 +148,7 @@ class RingThread(Network):
             self.listener.close()
 
     def abort_links(self, before: int | None) -> None:
-        """Abort the ring connections of the generations earlier than `before`, or all of them if it is None."""
+        """Abort the ring links of the generations earlier than `before`, or all if it is None."""
         self.links.abort(before)
 
     def restart_catch_up(self) -> None:
@@ -154,7 +156,7 @@ class RingThread(Network):
         self.catch_up_client.invalidate_state()
 
     def stream_result(self, result: Result) -> None:
-        """Queue a committed all-reduce result for the joining workers that catch up from this worker."""
+        """Queue a committed result for the joining workers that catch up from this worker."""
         self.catch_up_server.committed(result)
 
     def can_lend(self, operation: op.AllReduce) -> bool:
@@ -164,15 +166,15 @@ class RingThread(Network):
         state, which the training thread could not make while it waits for that owner's gradients. A
         signal handler of the script could raise an exception, which must not interrupt a commit.
         """
-        return (
-            self._last_commit == (self.links.previous, operation.owners)
-            and self._transport.needs_complete_slots
-            and bool(self._driver.protocol.log.own_slots())
-            and not self._script_handles_signals()
-        )
+        if self._last_commit != (self.links.previous, operation.owners):
+            return False
+        if not self._transport.needs_complete_slots:
+            return False
+        has_slots = bool(self._driver.protocol.log.own_slots())
+        return has_slots and not self._script_handles_signals()
 
     def all_reduce(self, operation: op.AllReduce) -> ev.Event:
-        """Run an all-reduce on the calling thread, and return the reply, which may report a failure."""
+        """Run an all-reduce on the calling thread, and return its result or its failure."""
         reply = self._reply_to(operation)
         assert reply is not None
         return reply
@@ -197,12 +199,15 @@ class RingThread(Network):
         self._driver.send(ev.DeathsReported(deaths))
         peer_connection.send(sock, {"ok": True})
 
-    # ------------------------------------------------------------------------------------------------- Operations
+    # ----------------------------------------------------------------------------------- Operations
 
     def _run(self) -> None:
         driver = self._driver
         try:
-            while not isinstance(operation := driver.next_operation(), op.Stop):
+            while True:
+                operation = driver.next_operation()
+                if isinstance(operation, op.Stop):
+                    break
                 if (reply := self._reply_to(operation)) is not None:
                     driver.send(reply)
                 self._download_for_joining_workers()
@@ -218,13 +223,14 @@ class RingThread(Network):
             return ev.OperationCancelled()
         except LinkBroken as error:
             state = self._driver.state
-            is_exiting = threading.current_thread() is not self._thread and (
-                state.error or state.exit_reason
-            )
-            return ev.OperationCancelled() if is_exiting else self._link_failed(error)
+            is_training_thread = threading.current_thread() is not self._thread
+            is_exiting = state.error is not None or bool(state.exit_reason)
+            if is_training_thread and is_exiting:
+                return ev.OperationCancelled()
+            return self._link_failed(error)
 
     def _download_for_joining_workers(self) -> None:
-        """Copy the results that are queued for joining workers to the host, so that they use no device memory."""
+        """Copy the results that are queued for joining workers to the host, to free the device."""
         with self._driver.lock:
             queued = [result for result in self._driver.state.results.values() if result.holds]
             for result in queued:
@@ -241,13 +247,8 @@ class RingThread(Network):
                 return self._all_reduce(operation)
             case op.StartCatchUp(members, generation, last_step):
                 self.catch_up_client.follow(members, generation, last_step)
-            case op.FinishCatchUp(members, generation, wait):
-                cpu_priority.restore()  # The other members now wait for this worker.
-                complete = wait and self.catch_up_client.wait_for_end(
-                    members, generation, self._driver.interrupted
-                )
-                self.catch_up_client.stop()
-                return ev.CatchUpFinished(complete)
+            case op.FinishCatchUp():
+                return self._finish_catch_up(operation)
             case op.Connect(world, incarnation, bypassed):
                 cpu_priority.restore()
                 self.catch_up_server.serving(world)
@@ -287,6 +288,16 @@ class RingThread(Network):
                 assert_never(operation)
         return None
 
+    def _finish_catch_up(self, operation: op.FinishCatchUp) -> ev.CatchUpFinished:
+        cpu_priority.restore()  # The other members now wait for this worker.
+        complete = False
+        if operation.wait:
+            complete = self.catch_up_client.wait_for_end(
+                operation.members, operation.generation, self._driver.interrupted
+            )
+        self.catch_up_client.stop()
+        return ev.CatchUpFinished(complete)
+
     def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
         driver = self._driver
         state = self._driver.state
@@ -319,15 +330,16 @@ class RingThread(Network):
                 buffer for buffer in (work.result, work.open_block) if buffer is not None
             ]
             raise
-        # The next worker has received it, because the result exists.
+
+        # The next worker has received the open block, because the result exists.
         if work.open_block is not None:
             driver.pool.give(work.open_block)
         if not decision.commits:
             self._uncommitted.append(work.result)
-        elif (
-            operation.owners[-1].first < work.blocks.used
-        ):  # An owner of empty slots has not shown that it has the state.
+        elif operation.owners[-1].first < work.blocks.used:
+            # This excludes owners of empty slots, which have not shown that they have the state.
             self._last_commit = work.previous, operation.owners
+
         ticket = following.issued if following is not None else 0
         return ev.AllReduceFinished(
             decision, chain, work.result, work.shape, following, ticket, work.on_device
@@ -338,13 +350,13 @@ class RingThread(Network):
         server = self.catch_up_server
 
         def requests() -> StepRequests | None:
-            seen = ev.Observations(
-                driver.ledger.stored,
-                driver.save_activity(),
-                len(server.clients),
-                server.interrupted,
+            observations = ev.Observations(
+                ledger_stored=driver.ledger.stored,
+                saving=driver.save_activity(),
+                open_streams=len(server.clients),
+                interrupted_streams=server.interrupted,
             )
-            return driver.protocol.step_requests(seen, time.monotonic())
+            return driver.protocol.step_requests(observations, time.monotonic())
 
         return driver.wait_in_ring(requests)
 
@@ -367,6 +379,7 @@ class RingThread(Network):
         )
         if chain != result.commit.chain:
             return ev.ResultCorrupted(chain)
+
         following = self.links.following
         assert following is not None
         result.ticket = recovery_collectives.send_result(
@@ -392,21 +405,24 @@ class RingThread(Network):
         start = time.monotonic()
         driver.ledger.flush()
         with driver.lock:
-            while not driver.ledger.empty and (waited := time.monotonic() - start) < LEDGER_TIMEOUT:
-                if (
-                    driver.state.leave_reason
-                    and driver.sink.offline
-                    and waited > _OFFLINE_SHARE * driver.context.grace
-                ):
+            while not driver.ledger.empty:
+                if time.monotonic() - start >= self._ledger_timeout():
                     return
                 if driver.interrupted():
                     raise MembershipChangedError(
                         "the membership changed while the ledger was being stored"
                     )
-                driver.wait(0.25)
+                driver.wait(_LEDGER_POLL_INTERVAL)
+
+    def _ledger_timeout(self) -> float:
+        driver = self._driver
+        if driver.state.leave_reason and driver.sink.offline:
+            return min(LEDGER_TIMEOUT, _OFFLINE_SHARE * driver.context.grace)
+        return LEDGER_TIMEOUT
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
         following = self.links.following
+        send_error = "" if following is None else following.failure
         return ev.LinkFailed(
             error.side,
             error.reason,
@@ -414,7 +430,7 @@ class RingThread(Network):
             unmade=error.unmade,
             diverged=error.diverged,
             invalidated=self._driver.partial_slot.invalidated,
-            send_error=following.failure if following is not None else "",
+            send_error=send_error,
         )
 
     def _close_links(self) -> None:

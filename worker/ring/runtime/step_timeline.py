@@ -1,4 +1,4 @@
-"""Records the phases of sampled training steps as trace spans, with one trace per step for all workers.
+"""Records the phases of sampled training steps as spans. All workers share a step's trace.
 
 A step's trace starts when the previous all-reduce finishes, and ends when the step's own all-reduce
 finishes. The spans are consecutive, without gaps. Only the optimizer's spans are nested.
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 MIN_INTERVAL = 10  # The steps between two traces at the start of a run.
+_MARGIN_DIVISOR = 20  # The root span starts a twentieth of the step's duration early.
 
 
 def is_traced(step: int) -> bool:
@@ -22,7 +23,11 @@ def is_traced(step: int) -> bool:
     The choice depends only on the step number, so all workers trace the same steps. The interval
     grows with the step number, which keeps the number of traces small in long runs.
     """
-    return step > 0 and step % max(MIN_INTERVAL, 2 * 10 ** (len(str(step)) - 2)) == 0
+    if step <= 0:
+        return False
+    digits = len(str(step))
+    interval: int = max(MIN_INTERVAL, 2 * 10 ** (digits - 2))
+    return step % interval == 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -35,7 +40,7 @@ class Phase:
     name: str
     started: int
     ended: int
-    slot: int = -1  # -1 if the span does not belong to a slot.
+    slot: int | None = None  # None if the span does not belong to a slot.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,9 +62,12 @@ class Timeline:
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:
         self._record = record
-        self._step = self._slot = -1  # The sampled step and the current slot, or -1.
+        self._step: int | None = None  # None unless the current step is traced.
+        self._slot: int | None = None
         self._phases: list[Phase] = []
-        self._started = self._last = self._optimizer_start = 0
+        self._started = 0
+        self._last = 0  # The end of the previous phase.
+        self._optimizer_start = 0
         self._hooks = [
             optimizer.register_step_pre_hook(self._before_optimizer) for optimizer in optimizers
         ]
@@ -68,8 +76,8 @@ class Timeline:
         ]
 
     def mark(self, name: str) -> None:
-        """Record the time since the previous phase ended as a phase called `name`, if this step is traced."""
-        if self._step >= 0:
+        """If this step is traced, record the time since the previous phase as the phase `name`."""
+        if self._step is not None:
             now = time.time_ns()
             self._phases.append(Phase(name, self._last, now, self._slot))
             self._last = now
@@ -86,23 +94,25 @@ class Timeline:
         """
         if self._phases and self._phases[-1].name == "step.data":
             self.mark("step.compute")
-        self._slot = -1
+        self._slot = None
 
     def result(self, step: int, generation: int, *, opens: bool) -> None:
-        """Finish the trace of a step whose all-reduce result has arrived, and start timing the next step if due."""
-        if self._step == step >= 0 and any(phase.slot >= 0 for phase in self._phases):
+        """Finish the trace of a step whose result has arrived, and start the next one if due."""
+        if self._step == step and any(phase.slot is not None for phase in self._phases):
             self.mark("step.reduce")
             # Other workers may have applied that result slightly earlier, and no span may precede
             # the root.
-            margin = (self._last - self._started) // 20
+            margin = (self._last - self._started) // _MARGIN_DIVISOR
             self._record(
                 StepTrace(step, generation, self._started - margin, opens, tuple(self._phases))
             )
-        self._step = -1
+
+        self._step = None
         self._phases = []
         if is_traced(step + 1):
             self._step = step + 1
-            self._started = self._last = time.time_ns()
+            self._started = time.time_ns()
+            self._last = self._started
 
     def close(self) -> None:
         """Remove the hooks that time the optimizer steps."""
@@ -110,9 +120,9 @@ class Timeline:
             self._hooks.pop().remove()
 
     def _before_optimizer(self, *_: object) -> None:
-        if self._step >= 0:
+        if self._step is not None:
             self._optimizer_start = time.time_ns()
 
     def _after_optimizer(self, *_: object) -> None:
-        if self._step >= 0:
+        if self._step is not None:
             self._phases.append(Phase("step.optimizer", self._optimizer_start, time.time_ns()))

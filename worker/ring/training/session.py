@@ -37,8 +37,9 @@ from reknit.worker.ring.gradients.flat_buffer import FlatLayout, read_summary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.tasks import Result
-from reknit.worker.ring.protocol.verification import DataQueries, Diverged
+from reknit.worker.ring.protocol.verification import Diverged
 from reknit.worker.ring.replica import serialization
 from reknit.worker.ring.replica.background_snapshots import host_copies
 from reknit.worker.ring.replica.checkpointing import Checkpointer

@@ -32,15 +32,16 @@ from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
+from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.recovery_plan import Report
 from reknit.worker.ring.protocol.stages import Stage
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import Status
-from reknit.worker.ring.protocol.verification import DataQueries, Mismatch
+from reknit.worker.ring.protocol.verification import Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
-# -------------------------------------------------------------------------------------------------- A single machine
+# --------------------------------------------------------------------------------- A single machine
 
 
 def world(
@@ -284,7 +285,7 @@ def test_only_the_runtime_reaches_past_the_read_only_status() -> None:
     } == {"runtime"}
 
 
-# ----------------------------------------------------------------------------------------------- A simulated cluster
+# ------------------------------------------------------------------------------ A simulated cluster
 
 When = Callable[[Cluster], object]
 
@@ -425,7 +426,7 @@ def test_cluster_completes_scenario(name: str) -> None:
         assert all(w.state.log.step == STEPS for w in workers if w.outcome == "done")
 
 
-# ------------------------------------------------------------------------------- Mismatches in redundant computation
+# -------------------------------------------------------------- Mismatches in redundant computation
 
 
 def differs(

@@ -83,7 +83,7 @@ def test_nothing_is_resent_when_all_workers_are_at_same_step():
     assert (d.furthest, d.step, d.donor, d.lacking, d.owners, d.orphans, d.kept) == (
         6,
         7,
-        "",
+        None,
         (),
         owners,
         0,
@@ -100,13 +100,13 @@ def test_latest_result_is_resent_to_worker_that_lacks_it():
 def test_state_is_synced_when_latest_result_is_no_longer_held():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, result=False), entry("b", 5)], 8, 3)
-    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == ("", (), (("b", "a"),), {"a"})
+    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
 
 
 def test_worker_two_results_behind_resyncs():
     owners = ranges("a:0-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 4)], 8, 3)
-    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == ("", (), (("b", "a"),), {"a"})
+    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
 
 
 def test_dead_workers_slots_go_to_neighbors():

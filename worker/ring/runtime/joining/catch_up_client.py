@@ -1,4 +1,4 @@
-"""Lets a worker outside the ring catch up with a run, from a stream of its results and a copy of its state.
+"""Lets a worker outside the ring catch up, from a stream of results and a copy of the state.
 
 One thread reads the catch-up stream of one member. Another thread fetches the state of a step that
 is not earlier than the first streamed result. If the source fails, the stream of another member
@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
@@ -28,14 +28,15 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
 
-from .catch_up_server import BacklogLimit, client_backlog_limit
-from .state_transfer import StateFetcher
+from .catch_up_server import BacklogLimit, default_backlog_limit
+from .state_transfer import MAX_FAILURES_KEPT, MAX_REQUEST_BYTES, StateFetcher
 
 _RETRY_DELAY = 0.1
 _MAX_GAPS = 4
 """The number of workers that are asked to resume the stream of results before the client starts
 over.
 """
+_MIN_BACKOFF = 0.5
 _MAX_BACKOFF = 30.0
 _BACKOFF_RESET = 60.0
 """Seconds after which a restart of the catch-up no longer increases the backoff delay."""
@@ -44,15 +45,23 @@ _log = log.get("candidate")
 
 
 class _Gap(peer_connection.Broken):
-    """Raised when a peer cannot resume the stream of results at the step that this worker needs next."""
+    """Raised when a peer cannot resume the stream at the step that this worker needs next."""
 
 
 class _Behind(peer_connection.Broken):
-    """Raised when a joining worker has queued too many all-reduce results that it has not applied yet."""
+    """Raised when a joining worker has queued too many results that it has not applied yet."""
+
+
+class _StreamTask(NamedTuple):
+    """The parameters of the next attempt to read a catch-up stream."""
+
+    sources: list[Member]  # In order of preference. Empty if the previous attempts were abandoned.
+    generation: int
+    is_admitted: bool  # This worker is already a member, and only needs the remaining results.
 
 
 class CatchUpClient:
-    """Lets a joining worker catch up, by receiving a peer's training state and later all-reduce results.
+    """Receives a peer's training state and the later all-reduce results for a joining worker.
 
     Only `invalidate_state` may be called while the driver's lock is held.
 
@@ -64,30 +73,34 @@ class CatchUpClient:
     def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
         self._driver = driver
         self._given_limit = limit
-        self._limit = limit or BacklogLimit(0)
+        self._limit = BacklogLimit(0)  # `follow` sets the actual limit.
         self._condition = threading.Condition()
         self._members: tuple[Member, ...] = ()
         self._generation = 0
-        self._last_step: int | None = None
+        self._last_step: int | None = None  # See `follow`.
         self._shape = driver.state.shape
-        self._chain = 0
-        self._first = 0
+        self._chain = 0  # The rolling hash after `_last_step`.
+        self._first = 0  # The step of the first result since the latest restart.
+
         self._running = False
         self._source: Member | None = None
         self._streaming = False
         self._sock: socket.socket | None = None
         self._thread: threading.Thread | None = None
-        self._ended = 0
-        self._ending = 0
-        self._abandoned = 0
-        self._turn = 0
+
+        # These three are generations, which are numbered from 1.
+        self._ending = 0  # It admits this worker, so the ring thread waits for the stream to end.
+        self._ended = 0  # All results before it have arrived.
+        self._abandoned = 0  # No member can provide the results before it.
+
+        self._turn = 0  # Rotates the order in which the members are contacted.
         self._restart_times: list[float] = []
         self.failures: list[str] = []  # The latest errors, for diagnostics.
         self.restarts = 0  # How often the client has started with a new copy of the state.
         self._state_invalid = False
         self._fetcher = StateFetcher(driver, on_mismatch=self.invalidate_state)
 
-    # ----------------------------------------------------------------------------------- Called from the ring thread
+    # ------------------------------------------------------------------ Called from the ring thread
 
     def follow(self, members: Sequence[Member], generation: int, last_step: int | None) -> None:
         """Start or continue catching up with the run.
@@ -104,21 +117,32 @@ class CatchUpClient:
             self._generation = generation
             self._ending = 0
             if not self._running:
-                self._running = True
-                self._last_step, self._chain = last_step, self._driver.state.chain
-                self._first = 0 if last_step is None else last_step + 1
-                self._limit = self._given_limit or client_backlog_limit()
-                self._ended = self._abandoned = self._turn = 0
-                self._restart_times, self._state_invalid = [], False
-                self._thread = threading.Thread(target=self._run, name="candidate", daemon=True)
-                self._thread.start()
+                self._start(last_step)
             self._set_members(members)
             self._fetcher.set_sources(self._members, generation)
+
+    def _start(self, last_step: int | None) -> None:
+        self._running = True
+        self._last_step = last_step
+        self._chain = self._driver.state.chain
+        self._first = 0 if last_step is None else last_step + 1
+        self._update_limit()
+        self._ended = 0
+        self._abandoned = 0
+        self._turn = 0
+        self._restart_times = []
+        self._state_invalid = False
+
+        self._thread = threading.Thread(target=self._run, name="candidate", daemon=True)
+        self._thread.start()
+
+    def _update_limit(self) -> None:
+        self._limit = self._given_limit or default_backlog_limit()
 
     def wait_for_end(
         self, members: Sequence[Member], generation: int, interrupted: Callable[[], bool]
     ) -> bool:
-        """Wait until this joining worker has received all results from before the generation that admits it.
+        """Wait for all results from before the generation that admits this worker.
 
         The peer that sends the results must belong to that generation, because otherwise it cannot
         know which result is the last one.
@@ -147,7 +171,8 @@ class CatchUpClient:
                 with contextlib.suppress(OSError):
                     peer_connection.send(self._sock, {"bye": True})
             peer_connection.shutdown(self._sock)
-            thread, self._thread = self._thread, None
+            thread = self._thread
+            self._thread = None
             self._condition.notify_all()
         self._fetcher.stop()
         if thread is not None and thread is not threading.current_thread():
@@ -155,43 +180,50 @@ class CatchUpClient:
 
     @property
     def source(self) -> str:
-        """The ID of the peer that is streaming all-reduce results to this worker, or "" if there is none."""
+        """The ID of the peer that is streaming results to this worker, or "" if there is none."""
         source = self._source
-        return source.worker if source is not None and self._streaming else ""
+        if source is None or not self._streaming:
+            return ""
+        return source.worker
 
     def _set_members(self, members: Sequence[Member]) -> None:
-        self._members = tuple(m for m in members if m.worker != self._driver.worker)
+        self._members = tuple(member for member in members if member.worker != self._driver.worker)
         if self._source is not None and not self._is_member(self._source):
             peer_connection.shutdown(self._sock)
         self._condition.notify_all()
 
     def _is_member(self, source: Member) -> bool:
         return any(
-            (m.worker, m.incarnation, m.address)
+            (member.worker, member.incarnation, member.address)
             == (source.worker, source.incarnation, source.address)
-            for m in self._members
+            for member in self._members
         )
 
-    # ------------------------------------------------------------------------------------------------- Client thread
+    # -------------------------------------------------------------------------------- Client thread
 
     def _run(self) -> None:
         lower_thread_priority()
-        failed = gaps = 0
+        failed = 0
+        gaps = 0
         while (task := self._next_task(failed)) is not None:
-            order, generation, ending = task
-            if not order:
+            if not task.sources:
                 failed = 0
                 continue
+
+            source = task.sources[0]
             try:
-                self._read(order[0], generation, ending=ending)
-                failed = gaps = 0
+                self._read(source, task.generation, is_admitted=task.is_admitted)
+                failed = 0
+                gaps = 0
             except _Behind as error:
-                self._record_failure(order[0], error)
+                self._record_failure(source, error)
                 self._restart(str(error))
             except _Gap as error:
-                self._record_failure(order[0], error)
-                failed, gaps, self._turn = failed + 1, gaps + 1, self._turn + 1
-                if gaps >= min(len(order), _MAX_GAPS) and not ending:
+                self._record_failure(source, error)
+                failed += 1
+                gaps += 1
+                self._turn += 1
+                if gaps >= min(len(task.sources), _MAX_GAPS) and not task.is_admitted:
                     self._restart(str(error))
                     gaps = 0
             except (
@@ -203,59 +235,59 @@ class CatchUpClient:
                 TypeError,
                 ValueError,
             ) as error:
-                self._record_failure(order[0], error)
-                failed, self._turn = failed + 1, self._turn + 1
+                self._record_failure(source, error)
+                failed += 1
+                self._turn += 1
                 if self._state_invalid:
                     self._restart(
                         "the received state does not match the results from the catch-up source"
                     )
-                elif failed % len(order) == 0:
+                elif failed % len(task.sources) == 0:
                     self._pause(_RETRY_DELAY)
 
-    def _next_task(self, failed: int) -> tuple[list[Member], int, bool] | None:
-        """Wait until this worker needs to request all-reduce results from a peer in order to catch up.
+    def _next_task(self, failed: int) -> _StreamTask | None:
+        """Wait until this worker needs results from a peer. Return None if the client is stopped.
 
-        Returns:
-            The peers to contact in order of preference, the generation, and whether this worker has
-            already been admitted to the ring; or None if the client was stopped.
+        Args:
+            failed: The number of consecutive attempts that have failed.
         """
         with self._condition:
-            while self._running and self._idle():
+            while self._running and self._is_idle():
                 self._condition.wait()
             if not self._running:
                 return None
             ending = self._ending
-            if ending and (failed >= len(self._members) or self._last_step is None):
+            cannot_resume = failed >= len(self._members) or self._last_step is None
+            if ending and cannot_resume:
                 self._abandoned = ending
                 self._condition.notify_all()
-                self._condition.wait_for(lambda: self._stopped() or self._ending != ending)
-                return [], 0, False
-            return (
-                peer_connection.spread(self._members, self._driver.worker, self._turn),
-                self._generation,
-                bool(ending),
-            )
+                self._condition.wait_for(lambda: self._is_stopped() or self._ending != ending)
+                return _StreamTask([], self._generation, is_admitted=False)
 
-    def _idle(self) -> bool:
-        over = self._ended > 0 and self._ended >= max(self._generation, self._ending)
-        return over or not (self._members or self._ending)
+            sources = peer_connection.spread(self._members, self._driver.worker, self._turn)
+            return _StreamTask(sources, self._generation, is_admitted=ending > 0)
 
-    def _stopped(self) -> bool:
+    def _is_idle(self) -> bool:
+        if not self._members and not self._ending:
+            return True
+        return self._ended > 0 and self._ended >= max(self._generation, self._ending)
+
+    def _is_stopped(self) -> bool:
         return not self._running
 
-    def _read(self, source: Member, generation: int, *, ending: bool) -> None:
+    def _read(self, source: Member, generation: int, *, is_admitted: bool) -> None:
         """Connect to a peer and receive its all-reduce results until the stream ends.
 
         Raises an error if it breaks.
         """
         driver = self._driver
         context = self._driver.context
-        greeting = Hello(
+        hello = Hello(
             context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker
         )
         with peer_connection.connect(
             source,
-            greeting,
+            hello,
             context.secret,
             cancelled=lambda: not self._running,
             made=self._on_connected,
@@ -266,25 +298,33 @@ class CatchUpClient:
                     raise peer_connection.Broken("is no longer a member")
                 self._source = source
             try:
-                peer_connection.send(sock, {"after": self._last_step})
-                answer = peer_connection.receive(sock, 4096)
-                first, chain = int(answer["from"]), int(answer["chain"])
-                if self._last_step is None and not ending:
-                    self._start_over(first, chain)
-                elif (
-                    self._last_step is None or first != self._last_step + 1 or chain != self._chain
-                ):
-                    raise _Gap(
-                        f"continues at step {first} with rolling hash {chain:016x}, which does "
-                        f"not follow step {self._last_step} of this worker"
-                    )
+                self._request_stream(sock, is_admitted=is_admitted)
                 self._streaming = True
                 while self._take(sock, peer_connection.receive(sock)):
                     pass
             finally:
                 with self._condition:
-                    self._source = self._sock = None
+                    self._source = None
+                    self._sock = None
                     self._streaming = False
+
+    def _request_stream(self, sock: socket.socket, *, is_admitted: bool) -> None:
+        """Agree with the source on the first step of the stream."""
+        peer_connection.send(sock, {"after": self._last_step})
+        reply = peer_connection.receive(sock, MAX_REQUEST_BYTES)
+        first = int(reply["from"])
+        chain = int(reply["chain"])
+
+        if self._last_step is None and not is_admitted:
+            self._start_over(first, chain)
+        elif not self._is_next_step(first) or chain != self._chain:
+            raise _Gap(
+                f"continues at step {first} with rolling hash {chain:016x}, which does "
+                f"not follow step {self._last_step} of this worker"
+            )
+
+    def _is_next_step(self, step: int) -> bool:
+        return self._last_step == step - 1
 
     def _on_connected(self, sock: socket.socket) -> None:
         with self._condition:
@@ -294,9 +334,12 @@ class CatchUpClient:
 
     def _start_over(self, first: int, chain: int) -> None:
         with self._condition:
-            self._last_step, self._chain, self._first = first - 1, chain, first
-            self._limit = self._given_limit or client_backlog_limit()
+            self._last_step = first - 1
+            self._chain = chain
+            self._first = first
+            self._update_limit()
             self.restarts += 1
+
         _log.debug("catching up with the run", step=first, times=self.restarts)
         self._fetcher.cancel()
         self._driver.send(ev.CatchUpRestarted(first, chain))
@@ -330,30 +373,27 @@ class CatchUpClient:
         if "shape" in message:
             self._shape = Shape.decode(bytes(message["shape"]))
         size = self._shape.nbytes
-        if (
-            self._last_step is None
-            or committed.step != self._last_step + 1
-            or int(message["bytes"]) != size
-        ):
+        if not self._is_next_step(committed.step) or int(message["bytes"]) != size:
             raise peer_connection.Broken(
                 f"received {message['bytes']} bytes for step {committed.step}, expected {size} "
                 f"bytes for the step after {self._last_step}"
             )
+
         buffer = self._driver.pool.take(self._shape)
         try:
             peer_connection.receive_into(sock, buffer.data)
-            if (
-                committed.decision.chain != self._chain
-                or self._driver.rolling_hash(self._chain, self._shape, buffer) != committed.chain
-            ):
+            chain = self._driver.rolling_hash(self._chain, self._shape, buffer)
+            if committed.decision.chain != self._chain or committed.chain != chain:
                 raise peer_connection.Broken(
                     f"the result of step {committed.step} does not match the rolling hash"
                 )
         except BaseException:
             self._driver.pool.give(buffer)
             raise
+
         with self._condition:
-            self._last_step, self._chain = committed.step, committed.chain
+            self._last_step = committed.step
+            self._chain = committed.chain
         self._fetcher.chain_after(committed.step, committed.chain)
         self._driver.send(ev.CatchUpResultReceived(Result(buffer, committed, self._shape)))
         self._check_backlog(size)
@@ -361,53 +401,54 @@ class CatchUpClient:
     def _check_backlog(self, size: int) -> None:
         driver = self._driver
         with driver.lock:
-            applied = (
-                self._first
-                if driver.state.syncing or driver.state.training_step is None
-                else driver.state.training_step
-            )
-            waiting = driver.state.step - max(self._first, applied)
-            learning = driver.state.syncing
-        if self._limit.exceeded(waiting, size):
-            doing = (
-                "the state has not arrived yet"
-                if learning
-                else "this worker applies results more slowly than the run produces them"
-            )
-            raise _Behind(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {doing}")
+            is_syncing = driver.state.syncing
+            applied = self._first
+            if not is_syncing and driver.state.training_step is not None:
+                applied = max(applied, driver.state.training_step)
+            waiting = driver.state.step - applied
+        if not self._limit.exceeded(waiting, size):
+            return
 
-    # ------------------------------------------------------------------------------------------------ Error handling
+        if is_syncing:
+            cause = "the state has not arrived yet"
+        else:
+            cause = "this worker applies results more slowly than the run produces them"
+        raise _Behind(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {cause}")
 
-    def _restart(self, why: str) -> None:
-        """Restart the catch-up with a new copy of the training state, with exponential backoff if this recurs."""
+    # ------------------------------------------------------------------------------- Error handling
+
+    def _restart(self, reason: str) -> None:
+        """Restart with a new copy of the training state, with exponential backoff if it recurs."""
         self._fetcher.cancel()
         now = time.monotonic()
-        self._restart_times = [t for t in self._restart_times if t > now - _BACKOFF_RESET] + [now]
-        seconds = (
-            min(_MAX_BACKOFF, 0.5 * 2 ** (len(self._restart_times) - 2))
-            if len(self._restart_times) > 1
-            else 0.0
-        )
-        if seconds:
+        recent = [moment for moment in self._restart_times if moment > now - _BACKOFF_RESET]
+        self._restart_times = [*recent, now]
+        seconds = 0.0
+        if recent:
+            seconds = min(_MAX_BACKOFF, _MIN_BACKOFF * 2 ** (len(recent) - 1))
             _log.warning(
                 "cannot keep up with the run",
-                why=why,
+                why=reason,
                 times=len(self._restart_times),
                 again_in=seconds,
             )
+
         with self._condition:
-            self._last_step, self._state_invalid = None, False
+            self._last_step = None
+            self._state_invalid = False
         # This releases the queued results.
         self._driver.send(ev.CatchUpRestarted(self._driver.state.step, self._driver.state.chain))
         self._pause(seconds)
 
     def _pause(self, seconds: float) -> None:
-        def changed(at: tuple[int, int]) -> bool:
-            return not self._running or (self._generation, self._ending) != at
-
+        """Sleep for `seconds`, or until the client is stopped or the membership changes."""
         with self._condition:
-            at = self._generation, self._ending
-            self._condition.wait_for(lambda: changed(at), seconds)
+            generations = (self._generation, self._ending)
+
+            def has_changed() -> bool:
+                return self._is_stopped() or (self._generation, self._ending) != generations
+
+            self._condition.wait_for(has_changed, seconds)
 
     def invalidate_state(self) -> None:
         """Restart the catch-up because this worker's weights are wrong.
@@ -418,5 +459,5 @@ class CatchUpClient:
         peer_connection.shutdown(self._sock)
 
     def _record_failure(self, source: Member, error: Exception) -> None:
-        self.failures = [*self.failures[-15:], f"{source.worker}: {error}"]
+        self.failures = [*self.failures, f"{source.worker}: {error}"][-MAX_FAILURES_KEPT:]
         _log.debug("catch-up stream ended", source=source.worker, reason=str(error))

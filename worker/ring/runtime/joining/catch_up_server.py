@@ -2,9 +2,9 @@
 
     client -> {after}              Continue after this step, or from the next step if it is null.
     server -> {from, chain}        The first step of the stream, and the rolling hash before it.
-    server -> {result, bytes}      A `Committed`, followed by the bytes. It includes `shape` if that has changed.
+    server -> {result, bytes}      A `Committed` and its `shape` if that is new, then the bytes.
            or {alive}              The latest step, sent while no step commits.
-           or {end, generation}    The client is a member of that generation, and `end` was the last result.
+           or {end, generation}    That generation admits the client. `end` was the last result.
            or {cut}                The reason why the server terminates the stream.
     client -> {bye}                The client leaves or has become a member, and will not reconnect.
 
@@ -21,6 +21,7 @@ import dataclasses
 import socket
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from reknit._utils import msgpack_codec
@@ -35,32 +36,29 @@ from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.buffer_pool import host_buffer
 from reknit.worker.ring.runtime.driver import RingDriver
 
+from .state_transfer import MAX_REQUEST_BYTES
+
 _MEMORY_DIVISOR = 4
 _MAX_RESULTS = 4096
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BacklogLimit:
-    """Limits the number and total size of the all-reduce results that may be queued for a joining worker."""
+    """Limits the number and total size of the results that are queued for a joining worker."""
 
     bytes: int  # The total size of the results.
     max_results: int = _MAX_RESULTS  # The number of results, however small they are.
     min_results: int = 2  # This many results are always allowed, however large they are.
 
     def exceeded(self, results: int, each: int) -> bool:
-        """Return whether a queue of `results` all-reduce results of `each` bytes exceeds the limit."""
-        return results > self.min_results and (
-            results > self.max_results or results * each > self.bytes
-        )
+        """Return whether a queue of `results` results of `each` bytes exceeds the limit."""
+        if results <= self.min_results:
+            return False
+        return results > self.max_results or results * each > self.bytes
 
 
-def server_backlog_limit() -> BacklogLimit:
-    """Return the limit on results queued for one joining worker: a quarter of free memory."""
-    return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
-
-
-def client_backlog_limit() -> BacklogLimit:
-    """Return the limit on results that a joining worker queues before applying them: a quarter of free memory."""
+def default_backlog_limit() -> BacklogLimit:
+    """Return the limit on the results queued at either end of a stream: a part of free memory."""
     return BacklogLimit(free_memory() // _MEMORY_DIVISOR)
 
 
@@ -70,7 +68,6 @@ terminated.
 """
 _PREALLOCATE_INTERVAL = 0.02
 """Seconds between refills of the buffer pool."""
-_OVER = "over"
 _MAX_STREAMS = 64
 _MAX_KEPT = 64
 """The greatest number of earlier results to look for when a stream resumes.
@@ -80,7 +77,7 @@ A worker normally keeps two.
 
 
 class CatchUpServer:
-    """Streams this worker's committed all-reduce results to the joining workers that catch up from it.
+    """Streams this worker's committed results to the joining workers that catch up from it.
 
     Args:
         limit: Limits each stream's backlog. By default it depends on the free memory when the
@@ -102,8 +99,9 @@ class CatchUpServer:
         Thread-safe.
         """
         while (taken := listener.take_any("feed")) is not None:
-            claim, sock = taken
-            stream = _Stream(self._driver, claim, sock, self._limit or server_backlog_limit())
+            hello, sock = taken
+            limit = self._limit or default_backlog_limit()
+            stream = _Stream(self._driver, hello, sock, limit)
             with self._driver.lock:
                 if self._closed or len(self._streams) >= _MAX_STREAMS:
                     sock.close()
@@ -129,7 +127,7 @@ class CatchUpServer:
                 stream.offer(result)
 
     def serving(self, world: WorldChanged) -> None:
-        """Switch to a new membership, and end the result streams of the joining workers that it admits."""
+        """Switch to a new membership, and end the streams of the joining workers that it admits."""
         with self._driver.lock:
             self._world = world
             for stream in self._streams:
@@ -142,9 +140,11 @@ class CatchUpServer:
         """
         with self._driver.lock:
             self._closed = True
-            streams, preallocator = list(self._streams), self._preallocator
+            streams = list(self._streams)
+            preallocator = self._preallocator
             for stream in streams:
-                stream.terminate("this worker is leaving", at_once=True)
+                stream.terminate("this worker is leaving", immediately=True)
+
         for stream in streams:
             stream.join()
         if preallocator is not None:
@@ -152,9 +152,10 @@ class CatchUpServer:
 
     @property
     def interrupted(self) -> int:
-        """The total number of result streams that ended prematurely, so that a joining worker may reconnect."""
+        """The total number of streams that ended prematurely, and whose clients may reconnect."""
         with self._driver.lock:
-            return self._interrupted + sum(stream.will_reconnect for stream in self._streams)
+            closing = [stream for stream in self._streams if stream.will_reconnect]
+            return self._interrupted + len(closing)
 
     @property
     def clients(self) -> tuple[str, ...]:
@@ -163,7 +164,7 @@ class CatchUpServer:
             return tuple(stream.worker for stream in self._streams)
 
     def _preallocate(self) -> None:
-        """Keep spare buffers allocated while joining workers are served, so that new results cause no page faults."""
+        """Keep free buffers ready while streams are open, so that results cause no page faults."""
         lower_thread_priority()
         while True:
             with self._driver.lock:
@@ -180,7 +181,8 @@ class CatchUpServer:
 
     def _remove(self, stream: _Stream) -> None:
         with self._driver.lock:
-            self._interrupted += stream.will_reconnect
+            if stream.will_reconnect:
+                self._interrupted += 1
             self._streams.remove(stream)
 
 
@@ -191,26 +193,28 @@ class _Stream:
     """
 
     def __init__(
-        self, driver: RingDriver, claim: Hello, sock: socket.socket, limit: BacklogLimit
+        self, driver: RingDriver, hello: Hello, sock: socket.socket, limit: BacklogLimit
     ) -> None:
-        self.worker = claim.worker
-        self._incarnation = claim.incarnation
+        self.worker = hello.worker
+        self._incarnation = hello.incarnation
         self._driver = driver
         self._sock = sock
         self._limit = limit
         self._queue: collections.deque[Result] = collections.deque()
         self._changed = threading.Event()
-        self._next = -1
+        self._has_started = False  # The first step of the stream has been chosen.
+        self._next = 0  # The step of the next result to queue.
         self._latest: Result | None = None
         self._shape: Shape | None = None
+        # The last step of the stream, and the generation that admits the joining worker.
         self._end: tuple[int, int] | None = None
-        self._termination = ""
+        self._termination: str | None = None  # The reason why the stream was terminated.
         self._ended_cleanly = False
         self._deadline = float("inf")
         self._world: WorldChanged | None = None
         self._thread: threading.Thread | None = None
 
-    def start(self, world: WorldChanged | None, on_end: Any) -> None:
+    def start(self, world: WorldChanged | None, on_end: Callable[[_Stream], None]) -> None:
         """Start the thread that sends results to the joining worker.
 
         It calls `on_end(self)` when it exits.
@@ -223,20 +227,24 @@ class _Stream:
 
     @property
     def will_reconnect(self) -> bool:
-        """Whether the joining worker is expected to reconnect, because its stream of results ended prematurely."""
-        return bool(self._termination) and not self._ended_cleanly
+        """Whether the stream ended prematurely, so that the joining worker will reconnect."""
+        return self._termination is not None and not self._ended_cleanly
+
+    @property
+    def _accepts_results(self) -> bool:
+        return self._has_started and self._termination is None and self._end is None
 
     def join(self) -> None:
         """Wait until the thread that sends results to the joining worker has exited."""
         if self._thread is not None:
             self._thread.join()
 
-    # ----------------------------------------------------------------------------- Called with the driver's lock held
+    # ----------------------------------------------------------- Called with the driver's lock held
 
     def offer(self, result: Result) -> None:
-        """Queue an all-reduce result for the joining worker, or disconnect that worker if it is too far behind."""
+        """Queue a result for the joining worker, or disconnect it if it is too far behind."""
         step = result.commit.step
-        if self._termination or self._end is not None or self._next < 0 or result is self._latest:
+        if not self._accepts_results or result is self._latest:
             return
         if step != self._next:
             self.terminate(
@@ -250,25 +258,26 @@ class _Stream:
             )
 
     def end_if_member(self, world: WorldChanged) -> None:
-        """End the stream after the queued results if the joining worker is a member of the given membership."""
+        """End the stream after the queued results if a membership admits the joining worker."""
         self._world = world
         # The same process may have registered a later incarnation while the stream was open.
-        here = any(
-            m.worker == self.worker and m.incarnation >= self._incarnation for m in world.members
+        is_member = any(
+            member.worker == self.worker and member.incarnation >= self._incarnation
+            for member in world.members
         )
-        if here and not self._termination and self._end is None and self._next >= 0:
+        if is_member and self._accepts_results:
             self._end = (self._next - 1, world.generation)
             self._changed.set()
 
-    def terminate(self, reason: str, *, at_once: bool = False) -> None:
-        """Stop sending results to the joining worker, and release the results that are still queued."""
-        if not self._termination:
+    def terminate(self, reason: str, *, immediately: bool = False) -> None:
+        """Stop sending results to the joining worker, and release those that are still queued."""
+        if self._termination is None:
             self._termination = reason
             self._deadline = time.monotonic() + _CLOSE_TIMEOUT
             while self._queue:
                 self._release(self._queue.pop())
             self._changed.set()
-        if at_once:
+        if immediately:
             peer_connection.shutdown(self._sock)
 
     def _hold(self, result: Result) -> bool:
@@ -286,9 +295,9 @@ class _Stream:
         result.holds -= 1
         self._driver.pool.sent(result)
 
-    # ------------------------------------------------------------------------------------------------- Stream thread
+    # -------------------------------------------------------------------------------- Stream thread
 
-    def _run(self, on_end: Any) -> None:
+    def _run(self, on_end: Callable[[_Stream], None]) -> None:
         lower_thread_priority()
         try:
             with self._sock:
@@ -296,47 +305,60 @@ class _Stream:
                     OSError, peer_connection.Broken, KeyError, TypeError, ValueError
                 ):
                     self._sock.settimeout(peer_connection.SILENCE)
-                    request = peer_connection.receive(self._sock, 4096)
+                    request = peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
                     peer_connection.send(self._sock, self._begin(request["after"]))
                     while self._send_next():
                         pass
-                self._ended_cleanly = self._ended_cleanly or self._received_goodbye()
+                if not self._ended_cleanly:
+                    self._ended_cleanly = self._received_goodbye()
         finally:
             with self._driver.lock:
-                self.terminate(_OVER)
+                self.terminate("the stream has ended")
                 on_end(self)
 
     def _received_goodbye(self) -> bool:
         """Return whether the joining worker has announced that it will not reconnect."""
         with contextlib.suppress(OSError, peer_connection.Broken):
-            return peer_connection.pending(self._sock) and "bye" in peer_connection.receive(
-                self._sock, 4096
-            )
+            if peer_connection.pending(self._sock):
+                return "bye" in peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
         return False
 
     def _begin(self, after: int | None) -> dict[str, Any]:
-        """Choose the first step to send to the joining worker, and queue the stored results from that step on."""
+        """Choose the first step of the stream, and queue the stored results from that step on."""
         driver = self._driver
         with driver.lock:
             if not driver.state.can_serve_catch_up or self._termination:
                 raise peer_connection.Broken("this worker has no state")
-            latest = driver.state.step - 1
-            self._next, chain = latest + 1, driver.state.chain
-            lacking = 0 if after is None else latest - int(after)
-            kept = (
-                [driver.state.results.get(latest + 1 - n) for n in range(lacking, 0, -1)]
-                if lacking < _MAX_KEPT
-                else []
-            )
-            held = [result for result in kept if result is not None]
-            if held and len(held) == len(kept):
-                self._next, chain = held[0].commit.step, held[0].commit.decision.chain
+
+            missed = self._stored_results_after(after)
+            if missed:
+                self._next = missed[0].commit.step
+                chain = missed[0].commit.decision.chain
+            else:
+                self._next = driver.state.step
+                chain = driver.state.chain
+            self._has_started = True
             reply = {"from": self._next, "chain": chain}
-            for result in held if len(held) == len(kept) else ():
+
+            for result in missed:
                 self._hold(result)
             if self._world is not None:
                 self.end_if_member(self._world)
             return reply
+
+    def _stored_results_after(self, after: int | None) -> list[Result]:
+        """Return the results of all steps after `after`, or none if any of them is missing."""
+        if after is None:
+            return []
+        state = self._driver.state
+        first = int(after) + 1
+        if state.step - first >= _MAX_KEPT:
+            return []
+
+        steps = range(first, state.step)
+        if any(step not in state.results for step in steps):
+            return []
+        return [state.results[step] for step in steps]
 
     def _send_next(self) -> bool:
         """Send the next result or a keepalive to the joining worker.
@@ -348,22 +370,15 @@ class _Stream:
         changed = self._changed.wait(peer_connection.ALIVE)
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
-            termination, end, latest = self._termination, self._end, self._next - 1
+            termination = self._termination
+            end = self._end
+            latest = self._next - 1
             if result is None:
                 self._changed.clear()
+
         if result is not None:
             try:
-                head = {
-                    "result": msgpack_codec.encode(result.commit),
-                    "bytes": result.buffer.nbytes,
-                }
-                if self._shape is None or not result.shape.matches(self._shape):
-                    self._shape = result.shape
-                    head["shape"] = result.shape.encode()
-                peer_connection.send(sock, head)
-                peer_connection.send_bytes(
-                    sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline
-                )
+                self._send_result(result)
             finally:
                 with driver.lock:
                     self._release(result)
@@ -372,7 +387,8 @@ class _Stream:
             peer_connection.send(sock, {"cut": termination})
             return False
         if end is not None:
-            peer_connection.send(sock, {"end": end[0], "generation": end[1]})
+            last_step, generation = end
+            peer_connection.send(sock, {"end": last_step, "generation": generation})
             self._ended_cleanly = True
             return False
         if not changed:
@@ -381,3 +397,13 @@ class _Stream:
                 return False
             peer_connection.send(sock, {"alive": latest})
         return True
+
+    def _send_result(self, result: Result) -> None:
+        header = {"result": msgpack_codec.encode(result.commit), "bytes": result.buffer.nbytes}
+        if self._shape is None or not result.shape.matches(self._shape):
+            self._shape = result.shape
+            header["shape"] = result.shape.encode()
+        peer_connection.send(self._sock, header)
+        peer_connection.send_bytes(
+            self._sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline
+        )

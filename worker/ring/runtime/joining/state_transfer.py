@@ -17,6 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import xxhash
 
@@ -32,6 +33,9 @@ from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import CopyRequest, StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
+
+MAX_REQUEST_BYTES = 4096  # The size limit of a message that carries no state.
+MAX_FAILURES_KEPT = 16  # The number of errors that a client keeps for diagnostics.
 
 
 class _Unavailable(Exception):
@@ -57,9 +61,11 @@ class StateServer(SideServer):
 
     def _serve_copy(self, sock: socket.socket) -> None:
         lower_thread_priority()
-        min_step = int(peer_connection.receive(sock, 4096)["at_least"])
+        min_step = int(peer_connection.receive(sock, MAX_REQUEST_BYTES)["at_least"])
         try:
-            copy = self._find(min_step) or self._wait_for_copy(sock, min_step)
+            copy = self._find(min_step)
+            if copy is None:
+                copy = self._wait_for_copy(sock, min_step)
         except _Unavailable as error:
             peer_connection.send(sock, error.args[0])
         else:
@@ -70,7 +76,7 @@ class StateServer(SideServer):
             return next((copy for copy in self._copies if copy.step >= min_step), None)
 
     def _wait_for_copy(self, sock: socket.socket, min_step: int) -> StateCopy:
-        """Request a copy of the state from the training thread, and send keepalives until the copy is ready."""
+        """Request a copy from the training thread, and send keepalives until it is ready."""
         driver = self._driver
         request = CopyRequest(min_step)
         memory = self._prepare()  # noqa: F841 - The reference keeps the memory mapped.
@@ -95,38 +101,63 @@ class StateServer(SideServer):
         return request.copy
 
     def _check(self, request: CopyRequest) -> None:
-        """Raise `_Unavailable` if this worker cannot fulfill a request for a copy of its training state."""
+        """Raise `_Unavailable` if this worker cannot provide the requested copy of its state."""
         driver = self._driver
         if driver.state.closed:
             raise _Unavailable({"cannot": "this worker is shutting down"})
         if request.error:
-            raise _Unavailable({"never" if request.permanent else "cannot": request.error})
+            kind = "never" if request.permanent else "cannot"
+            raise _Unavailable({kind: request.error})
         if request.started:
             return
         if driver.state.training_step is None or driver.state.syncing:
             raise _Unavailable({"cannot": "this worker has no training state to send"})
-        if (
-            driver.state.training_step >= driver.state.total
-            and driver.state.training_step < request.min_step
-        ):
+        if driver.state.total <= driver.state.training_step < request.min_step:
             raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
 
 
 def _send(sock: socket.socket, copy: StateCopy) -> None:
-    head = {
+    header = {
         "step": copy.step,
         "chain": copy.chain,
         "layout": copy.layout,
         "ledger": copy.ledger,
         "script": copy.script,
     }
-    peer_connection.send(sock, head | {"size": len(copy.memory)})
+    peer_connection.send(sock, header | {"size": len(copy.memory)})
     digest = xxhash.xxh3_128(copy.layout)
-    for at in range(0, len(copy.memory), peer_connection.SLICE):
-        part = copy.memory[at : at + peer_connection.SLICE]
+    for offset in range(0, len(copy.memory), peer_connection.SLICE):
+        part = copy.memory[offset : offset + peer_connection.SLICE]
         peer_connection.send_bytes(sock, part)
         digest.update(part)
     peer_connection.send(sock, {"hash": digest.digest()})
+
+
+def _receive_copy(sock: socket.socket, header: dict[str, Any]) -> StateCopy:
+    """Receive the bytes that follow the header of a copy, and verify their hash."""
+    layout = _require_bytes(header["layout"])
+    size = int(header["size"])
+    memory = memoryview(anonymous(size))[:size]
+
+    digest = xxhash.xxh3_128(layout)
+    peer_connection.receive_into(sock, memory, digest.update)
+    if peer_connection.receive(sock)["hash"] != digest.digest():
+        raise Broken("the received state does not match its hash")
+
+    return StateCopy(
+        step=int(header["step"]),
+        chain=int(header["chain"]),
+        layout=layout,
+        memory=memory,
+        ledger=_require_bytes(header["ledger"]),
+        script=_require_bytes(header["script"]),
+    )
+
+
+def _require_bytes(value: object) -> bytes:
+    if not isinstance(value, bytes):
+        raise TypeError(f"expected bytes, got {type(value).__name__}")
+    return value
 
 
 _RETRY_DELAY = 0.1
@@ -140,11 +171,11 @@ _log = log.get("learning")
 
 
 class StateNotSerializable(Broken):
-    """Raised when the training state cannot be serialized, so that no worker can send it to a joining worker."""
+    """Raised when the training state cannot be serialized, so that no worker can send it."""
 
 
 class StateFetcher:
-    """Fetches the training state in the background, trying one peer after another until a copy is accepted.
+    """Fetches the training state in the background, trying each peer until a copy is accepted.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must
@@ -159,9 +190,9 @@ class StateFetcher:
         self._condition = threading.Condition()
         self._sources: tuple[Member, ...] = ()
         self._generation = 0
-        self._min_step: int | None = None
-        self._chains: dict[int, int] = {}
-        self._early_copy: StateCopy | None = None
+        self._min_step: int | None = None  # None while no state is needed.
+        self._chains: dict[int, int] = {}  # The expected rolling hash before each step.
+        self._early_copy: StateCopy | None = None  # A copy that is ahead of the catch-up stream.
         self._sock: socket.socket | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -173,7 +204,8 @@ class StateFetcher:
         A transfer in progress continues.
         """
         with self._condition:
-            self._sources, self._generation = tuple(members), generation
+            self._sources = tuple(members)
+            self._generation = generation
             self._condition.notify_all()
 
     def fetch(self, min_step: int, chain: int | None = None) -> None:
@@ -194,19 +226,21 @@ class StateFetcher:
     def cancel(self) -> None:
         """Cancel the transfer of the training state that is in progress, if any."""
         with self._condition:
-            self._min_step = self._early_copy = None
+            self._min_step = None
+            self._early_copy = None
             self._chains = {}
             peer_connection.shutdown(self._sock)
             self._condition.notify_all()
 
     def chain_after(self, step: int, chain: int) -> None:
-        """Record the rolling hash of the results up to `step`, against which a fetched state is verified."""
+        """Record the rolling hash after `step`, against which a fetched state is verified."""
         with self._condition:
             if self._min_step is None:
                 return
             self._chains[step + 1] = chain
-            if self._early_copy is not None and self._early_copy.step <= step + 1:
-                copy, self._early_copy = self._early_copy, None
+            copy = self._early_copy
+            if copy is not None and copy.step <= step + 1:
+                self._early_copy = None
                 self._accept(copy)
 
     def stop(self) -> None:
@@ -216,26 +250,26 @@ class StateFetcher:
         """
         with self._condition:
             self._closed = True
-            thread, self._thread = self._thread, None
+            thread = self._thread
+            self._thread = None
             self.cancel()
         if thread is not None and thread is not threading.current_thread():
             thread.join()
 
-    # ------------------------------------------------------------------------------------------------ Fetcher thread
+    # ------------------------------------------------------------------------------- Fetcher thread
 
     def _run(self) -> None:
         lower_thread_priority()
         turn = 1  # Start with another member than the one that serves the catch-up stream.
         while True:
             with self._condition:
-                while not self._closed and (
-                    self._min_step is None or self._early_copy is not None or not self._sources
-                ):
+                while not self._closed and self._is_idle():
                     self._condition.wait()
                 if self._closed or self._min_step is None:
                     return
                 source = peer_connection.spread(self._sources, self._driver.worker, turn)[0]
-                min_step, generation = self._min_step, self._generation
+                min_step = self._min_step
+                generation = self._generation
             try:
                 self._receive(source, generation, min_step)
             except StateNotSerializable as error:
@@ -257,6 +291,9 @@ class StateFetcher:
                     if not self._cancelled():
                         self._condition.wait(_RETRY_DELAY)
 
+    def _is_idle(self) -> bool:
+        return self._min_step is None or self._early_copy is not None or not self._sources
+
     def _receive(self, source: Member, generation: int, min_step: int) -> None:
         copy = self._request_copy(source, generation, min_step)
         with self._condition:
@@ -266,12 +303,12 @@ class StateFetcher:
         """Download a copy of the training state from one peer, verify its hash, and return it."""
         driver = self._driver
         context = self._driver.context
-        greeting = Hello(
+        hello = Hello(
             context.job, "state", generation, driver.worker, driver.state.incarnation, source.worker
         )
         with peer_connection.connect(
             source,
-            greeting,
+            hello,
             context.secret,
             cancelled=self._cancelled,
             made=self._on_connected,
@@ -279,24 +316,15 @@ class StateFetcher:
         ) as sock:
             peer_connection.send(sock, {"at_least": min_step})
             requested_at = time.monotonic()
-            while "at" in (answer := peer_connection.receive(sock, _MAX_HEADER_BYTES)):
+            while "at" in (reply := peer_connection.receive(sock, _MAX_HEADER_BYTES)):
                 # In a paused run, other members may be further ahead.
                 if time.monotonic() > requested_at + _SOURCE_TIMEOUT:
-                    raise Broken(f"is at step {answer['at']}, but step {min_step} was requested")
-            if "never" in answer:
-                raise StateNotSerializable(str(answer["never"]))
-            if "cannot" in answer:
-                raise Broken(str(answer["cannot"]))
-            layout, size = b"" + answer["layout"], int(answer["size"])
-            memory = memoryview(anonymous(size))[:size]
-            digest = xxhash.xxh3_128(layout)
-            peer_connection.receive_into(sock, memory, digest.update)
-            if peer_connection.receive(sock)["hash"] != digest.digest():
-                raise Broken("the received state does not match its hash")
-            ledger, script = b"" + answer["ledger"], b"" + answer["script"]
-            return StateCopy(
-                int(answer["step"]), int(answer["chain"]), layout, memory, ledger, script
-            )
+                    raise Broken(f"is at step {reply['at']}, but step {min_step} was requested")
+            if "never" in reply:
+                raise StateNotSerializable(str(reply["never"]))
+            if "cannot" in reply:
+                raise Broken(str(reply["cannot"]))
+            return _receive_copy(sock, reply)
 
     def _cancelled(self) -> bool:
         return self._closed or self._min_step is None
@@ -314,6 +342,7 @@ class StateFetcher:
         """
         if self._min_step is None or copy.step < self._min_step:
             return
+
         chain = self._chains.get(copy.step)
         if self._chains and chain is None:
             self._early_copy = copy  # The catch-up stream has not reached that step yet.
@@ -328,6 +357,6 @@ class StateFetcher:
             self._chains = {}
             _log.debug("state received", step=copy.step, mb=len(copy.memory) // 10**6)
 
-    def _record_failure(self, why: str) -> None:
-        self.failures = [*self.failures[-15:], why]
-        _log.debug("failed to receive the training state", why=why)
+    def _record_failure(self, reason: str) -> None:
+        self.failures = [*self.failures, reason][-MAX_FAILURES_KEPT:]
+        _log.debug("failed to receive the training state", why=reason)

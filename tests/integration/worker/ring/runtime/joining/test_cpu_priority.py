@@ -123,7 +123,8 @@ def test_priority_is_not_lowered_when_it_cannot_be_restored() -> None:
         resource.setrlimit(resource.RLIMIT_NICE, (0, 0))
         os.setgroups([]); os.setgid(65534); os.setuid(65534)
         nice = os.getpriority(os.PRIO_PROCESS, 0)
-        print(cpu_priority.can_restore_priority(nice), cpu_priority.lower(), os.getpriority(os.PRIO_PROCESS, 0) - nice)
+        can_restore = cpu_priority.can_restore_priority(nice)
+        print(can_restore, cpu_priority.lower(), os.getpriority(os.PRIO_PROCESS, 0) - nice)
         """
     )
     assert output == "False False 0"

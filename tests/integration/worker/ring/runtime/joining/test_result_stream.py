@@ -258,23 +258,27 @@ def test_backlog_limit_always_allows_two_results():
     assert BacklogLimit(1 << 40, max_results=5).exceeded(6, 1)
 
 
-@pytest.mark.parametrize(
-    "make_limit", [feed_module.server_backlog_limit, feed_module.client_backlog_limit]
-)
-def test_backlog_limit_grows_with_free_memory(monkeypatch, make_limit):
+def test_backlog_limit_grows_with_free_memory(monkeypatch):
     """A model with a billion parameters has results of 4 GiB, so a fixed size would allow only two
     of them.
     """
     monkeypatch.setattr(feed_module, "free_memory", lambda: 256 << 30)
-    assert not make_limit().exceeded(16, 4 << 30)
-    assert make_limit().exceeded(17, 4 << 30)
+    assert not feed_module.default_backlog_limit().exceeded(16, 4 << 30)
+    assert feed_module.default_backlog_limit().exceeded(17, 4 << 30)
 
 
 @pytest.mark.parametrize(
     "noise",
-    [b"", b"\x00", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\x01\x00\x00\x00\xc0", b"\x03\x00\x00\x00\x93\x01\x02",
-     b"\x08\x00\x00\x00\x81\xa5after\xa1"],
-)  # fmt: skip
+    [
+        b"",
+        b"\x00",
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\xff" * 64,
+        b"\x01\x00\x00\x00\xc0",
+        b"\x03\x00\x00\x00\x93\x01\x02",
+        b"\x08\x00\x00\x00\x81\xa5after\xa1",
+    ],
+)
 @pytest.mark.parametrize("purpose", ["feed", "state"])
 def test_garbage_on_side_connection_is_harmless(fake_run, noise, purpose):
     member = fake_run.members["m0"]
