@@ -52,7 +52,7 @@ assert gc.isenabled()
 FORKSERVERS = """
 import multiprocessing, os, socket, sys
 from multiprocessing import forkserver
-from reknit._utils import stdlib_internals as compat
+from reknit._compat import stdlib_internals as compat
 
 class Descriptor:
     def __init__(self, fd):
@@ -114,7 +114,7 @@ if __name__ == "__main__":
 SHUTDOWN = """
 import atexit, os, threading
 from concurrent.futures import ThreadPoolExecutor
-from reknit._utils import stdlib_internals as compat
+from reknit._compat import stdlib_internals as compat
 
 pool = ThreadPoolExecutor()
 pool.submit(print, "pool")

@@ -68,7 +68,7 @@ def test_color_requires_terminal_and_respects_environment(
 def test_broken_pipe_is_not_fatal() -> None:
     source = """
         import sys
-        from reknit.launcher import output
+        from reknit._utils import output
         for i in range(100_000):
             output.data("x" * 100)
         print("continued", file=sys.stderr)
@@ -107,7 +107,7 @@ def test_screen_prints_all_lines_in_order_without_terminal() -> None:
 def test_blocked_stdout_does_not_block_caller() -> None:
     source = """
         import sys, time
-        from reknit.launcher import output
+        from reknit._utils import output
         output._MAX_QUEUED_LINES = 100
         screen = output.Screen()
         start = time.monotonic()

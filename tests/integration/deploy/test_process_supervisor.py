@@ -165,7 +165,7 @@ def test_children_die_with_their_parent() -> None:
 
 SWEEPER = """
 import subprocess, sys, time
-from reknit.launcher import process_supervisor
+from reknit.deploy import process_supervisor
 from reknit._utils import prctl
 prctl.adopt_orphans()
 # Start a child that leaves an orphan in its own session, which has children of its own.

@@ -26,7 +26,7 @@ PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 _SPANS = """
 import os, signal, sys, time
 from pathlib import Path
-from reknit._utils import telemetry
+from reknit import telemetry
 telemetry.setup("reknit-test", instance="me", job="j", node="")
 telemetry.setup("reknit-other")
 root = telemetry.Root("root", error="test error", attributes={"n": 1})
@@ -187,7 +187,7 @@ def test_tracing_does_not_use_global_rng(tmp_path: Path) -> None:
     """
     code = """
 import random
-from reknit._utils import telemetry
+from reknit import telemetry
 telemetry.setup("t")
 random.seed(1)
 before = random.getstate()
@@ -253,7 +253,7 @@ def test_unavailable_collector_does_not_block_exit(tmp_path: Path) -> None:
 _FORK = """
 import os
 from opentelemetry import trace
-from reknit._utils import telemetry
+from reknit import telemetry
 telemetry.setup("reknit-parent")
 if os.fork() == 0:
     telemetry.setup("reknit-child")
